@@ -7,6 +7,7 @@ zeros.
 Concepts and the modules that own them:
 
 * Checkpoints of custom loops: loading, comparing ranks, retention: `loops.py`.
+* One commit for the files of several networks: `companions.py`.
 * Reading a checkpoint's weights in blocks: `file/weights.py`.
 """
 

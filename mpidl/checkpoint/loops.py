@@ -104,17 +104,27 @@ def require_permission(action: str, context: Context) -> None:
 
 
 def load_for_loop(
-    source: Path, context: Context, *, is_file: bool, streamed: bool = False
+    source: Path,
+    context: Context,
+    *,
+    is_file: bool,
+    streamed: bool = False,
+    complete: Callable[[Path, Snapshot], None] = lambda path, snapshot: None,
 ) -> tuple[Path, Snapshot]:
-    """Load a checkpoint file, or the newest intact one of a directory. Collective."""
+    """Load a checkpoint file, or the newest intact one of a directory. Collective.
+
+    Args:
+        complete: Loads the files that belong to a checkpoint; see `load_newest`.
+    """
     require_permission("resume", context)
     verify = DataAccess.of_site().file
     with route_messages(logger.notice if context.is_root else None):
         if is_file:
             loaded = source, load_snapshot(source, context, verify)
+            complete(*loaded)
         else:
             check_folder_identity(source, context, will_train=False)
-            loaded = load_newest(source, context, verify, streamed=streamed)
+            loaded = load_newest(source, context, verify, streamed=streamed, complete=complete)
     context.on_root(
         lambda: current_operation().record("checkpoint.loaded", loaded[0]), "writing the audit log"
     )

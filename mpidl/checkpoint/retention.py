@@ -26,6 +26,7 @@ from mpidl.storage import signature_path
 
 SCHEDULED_BEST = "best-scheduled.h5"  # see `link_final_as_best`
 PROVISIONAL = ".provisional"  # exists from a checkpoint before the first validation to the next
+PENDING = ".pending-"  # in the name of a file that awaits its commit; see companions.py
 _NAME = re.compile(r"step-(\d{8,})\.h5")
 
 
@@ -65,7 +66,14 @@ def find(path: Path) -> Path:
     if path.is_file():
         return path
     folder = path / "checkpoints" if (path / "checkpoints").is_dir() else path
-    candidates = [folder / BEST, *list_checkpoints(folder)]
+    # A job may have been killed between a commit in the parent folder and the renaming here.
+    committed = [
+        file
+        for file in sorted(folder.glob(f"step-*{PENDING}*.h5"), reverse=True)
+        if (name := f"{file.name.partition(PENDING)[0]}.h5")
+        if (folder / ".." / name).exists() and not (folder / name).exists()
+    ]
+    candidates = [folder / BEST, *committed, *list_checkpoints(folder)]
     for candidate in candidates:
         if candidate.is_file():
             return candidate

@@ -409,7 +409,7 @@ def step_uncounted(
     count: int = 0,
 ) -> Any:
     """Support the deprecated `optimizer.step` without `count`: use the loss's batch size or 1."""
-    known = optimizer._passes.samples
+    known = optimizer._loop_network.passes.samples
     return new(optimizer, lr, count=1 if known is None else known, loss=loss, correct=correct)
 
 

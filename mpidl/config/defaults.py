@@ -242,7 +242,18 @@ DEFAULTS: dict[str, tuple[Default | Behavior, ...]] = {
             "reports a sample as a copy of a training sample only if numeric labels are equal too",
         ),
     ),
-    "0.12": (),
+    "0.12": (
+        Behavior(
+            "used_up_skips",
+            "in a fleet loop under `parameter_server`",
+            "uses up a step that the loop skips, instead of repeating it",
+        ),
+        Behavior(
+            "first_rank_values",
+            "in a fleet loop that resumes on another number of ranks",
+            "returns all `epoch.values` of rank 0 to rank 0, even those that each rank has set",
+        ),
+    ),
 }
 NEWEST = [*DEFAULTS][-1]
 
@@ -328,7 +339,9 @@ def apply_axis_defaults(config: Config) -> Config:
     return applied if applied.data.spatial_axes == "all" else config
 
 
-def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:
+def recommend_defaults(
+    config: Config, ranks: int, where: str = "at the top of the settings"
+) -> Iterator[str]:
     """Yield one note if the newest defaults would change a run."""
     selected = _list_settings(config.defaults)
     changes = [
@@ -339,7 +352,7 @@ def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:
     ]
     if changes:
         yield (
-            f'defaults = "{NEWEST}" at the top of the settings would give a new run '
+            f'defaults = "{NEWEST}" {where} would give a new run '
             f"{'; and '.join(changes)} (docs/reference/settings.md#defaults)"
         )
 

@@ -125,6 +125,14 @@ def count_warmup_steps(
     return int(fraction * total_steps)
 
 
+def has_relative_warmup(sync: SyncConfig) -> bool:
+    """Return whether the warmup is the recipe's fraction of the run."""
+    has_length = (
+        sync._start_epoch or sync.warmup_steps is not None or sync.warmup_epochs is not None
+    )
+    return bool(sync.recipe and sync._recipe_warmup and not has_length)
+
+
 def needs_no_recipe(sync: SyncConfig, optimizer: str) -> bool:
     """Return whether a method that has a recipe gains nothing from it with this optimizer."""
     return optimizer == "sgd" and sync._method in ("topk", "powersgd", "local_sgd", "gossip")

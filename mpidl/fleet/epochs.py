@@ -6,63 +6,53 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from numbers import Integral, Real
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from mpidl.checkpoint import loops
-from mpidl.comm import mpi, objects
-from mpidl.comm.context import Context
-from mpidl.config import SyncConfig
+from mpidl.comm import mpi, objects, phases
 from mpidl.config.data import READ_BYTES, WINDOW_BYTES
 from mpidl.data import Batch, LaneSampler, Loader, Reader
 from mpidl.data.loading.loader import endless_batches
 from mpidl.data.loading.training import WindowSize
-from mpidl.errors import STOPPED, CheckpointError, ConfigError
+from mpidl.errors import STOPPED, ConfigError
 from mpidl.files.outages import running_job
+from mpidl.fleet.network import LoopPosition
 from mpidl.fleet.saving import Resumed
+from mpidl.fleet.state import LoopState
 from mpidl.fleet.stopping import stops
+from mpidl.fleet.values import LoopSamples, LoopValues
 from mpidl.log import logger
-from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
+from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.sync.asynchronous.rounds import FIRST_TIMED_ROUND, StepRound, steps_until_multiple
 from mpidl.train.step.optimizer_step import sums_on_servers
 
 MINUTES = 10  # between checkpoints, by default
 KEEP = 2  # checkpoints, so that a damaged file is not the only one
-ORDER = "mpidl_order"  # the saved value with what determines the batch of each step
 StepIterator = Generator[tuple[int, Batch], None, None]
 
 
 class FedOptimizer(Protocol):
-    """The part of a `DistributedOptimizer` that an `EpochLoop` drives."""
-
-    context: Context
-    strategy: AnyStrategy
-    _settings: SyncConfig
-    _step: int
-    _requests_save: bool
-    _has_save_request: bool
+    """The methods of a `DistributedOptimizer` that a loop calls, and a subclass may extend."""
 
     def synchronize(self) -> None: ...
 
     def resume(self, path: Path) -> Resumed | None: ...
 
-    def _begin(self, step: int) -> None: ...
-
-    def _require_synchronous(self, what: str) -> None: ...
-
-    def _claim_steps(self, budget: int, must_cancel: Callable[[], bool]) -> Generator[int]: ...
-
-    def _save_with_values(
-        self, path: Path, step: int, keep: int, values: dict[str, Any]
-    ) -> Path: ...
-
 
 def _invalid(option: str, what: str, remedy: str) -> ConfigError:
     return ConfigError(what, where="iterate_epochs", option=option, remedy=remedy)
+
+
+def _identify_samples(dataset: Reader, sampler: LaneSampler) -> LoopSamples:
+    order = {name: getattr(sampler, name) for name in ("samples", "global_batch", "seed")}
+    fields = dataset.manifest.fields.items()
+    statistics = {name: field.statistics for name, field in fields if field.statistics}
+    return LoopSamples(order, statistics, dataset.manifest.sampled)
 
 
 @dataclass(frozen=True)
@@ -113,19 +103,24 @@ class Epoch:
         number: The index of the epoch, from 0.
         total_steps: The number of steps of the whole run.
         values: A dict for the loop's own state, such as the best loss so far. All epochs share it,
-            and checkpoints store it like the values of `save`.
+            and each save to the loop's folder stores it. It is also `optimizer.loop_values`.
     """
 
     def __init__(self, number: int, loop: EpochLoop) -> None:
         self.number = number
         self.total_steps = loop.total_steps
-        self.values = loop.values
+        self.values = loop.record.values
+        self._steps_left = loop.end - loop.step
         self._loop = loop
         # Weak, so that `break` closes the iterator at once.
         self._iterator: weakref.ref[StepIterator] | None = None
 
     def __repr__(self) -> str:
         return f"Epoch(number={self.number}, total_steps={self.total_steps})"
+
+    def __len__(self) -> int:
+        """Return the steps of this epoch in this job. Asynchronous workers average that many."""
+        return self._steps_left
 
     def __iter__(self) -> Iterator[tuple[int, Batch]]:
         """Yield the step number and this worker's batch, for each of its steps."""
@@ -152,22 +147,30 @@ class EpochLoop:
 
     Attributes:
         epoch: The current epoch.
+        end: The step at which that epoch ends.
         step: The number of finished steps. Within an asynchronous round, that round's first step.
     """
 
     def __init__(
-        self, optimizer: FedOptimizer, dataset: Reader | str | Path, plan: LoopPlan
+        self,
+        optimizer: FedOptimizer,
+        state: LoopState,
+        dataset: Reader | str | Path,
+        plan: LoopPlan,
     ) -> None:
         self._optimizer = optimizer
-        self._context = optimizer.context
+        self._state = state
+        self._network = state.first
+        self._position = LoopPosition()
+        self._context = state.context
         self._plan = plan
         self._resources = ExitStack()
         self._loader = self._open(dataset)
         self.total_steps = int(plan.steps or (plan.epochs or 0) * self._loader.steps)
-        self.values: dict[str, Any] = {}
+        self.record = LoopValues()
         self.epoch: Epoch | None = None
         self.step = 0
-        self._end = 0  # of the current epoch
+        self.end = 0
         self._has_begun = False  # whether this rank has iterated over the current epoch
         self._is_left = False  # by `break`, before the current epoch's end
         self._saved_at = time.monotonic()
@@ -178,7 +181,7 @@ class EpochLoop:
         """Check the arguments, and return this worker's loader. A server never starts its own."""
         context = self._context
         plan = self._plan
-        strategy = self._optimizer.strategy
+        strategy = self._network.strategy
         workers = strategy.training_ranks(strategy.options, context.size)
         with context.fail_together("iterate_epochs"):
             if not isinstance(dataset, Reader | str | os.PathLike):
@@ -205,11 +208,12 @@ class EpochLoop:
             samples, batch, worker, workers, int(plan.seed), window=window, order="blocks"
         )
         self._warn_of_epoch_steps(sampler.steps)
+        self._samples = _identify_samples(dataset, sampler)
         return self._resources.enter_context(closing(Loader(dataset, sampler, comm=context)))
 
     def _warn_of_epoch_steps(self, steps: int) -> None:
-        settings = self._optimizer._settings
-        assumed = self._optimizer.strategy.run.epoch_steps
+        settings = self._network.settings
+        assumed = self._network.strategy.run.epoch_steps
         counts_epochs = settings._start_epoch or settings.warmup_epochs
         if counts_epochs and assumed != steps and self._context.is_root:
             logger.warning(
@@ -219,14 +223,13 @@ class EpochLoop:
 
     def run(self) -> Iterator[Epoch]:
         """Yield the epochs that are not finished. Collective."""
-        with self._resources:
-            if self._plan.folder is not None:
-                stops.catch_signals()
-                self._resources.enter_context(running_job(lambda: stops.requested))
-                self._resume(self._plan.folder)
+        with self._resources, self._state.running(self._plan.folder, self._position) as self.record:
+            for network in self._state.networks:
+                network.set_length(self.total_steps)
+            self._resume()
             while self.step < self.total_steps:
                 number = self.step // self._loader.steps
-                self._end = min((number + 1) * self._loader.steps, self.total_steps)
+                self.end = min((number + 1) * self._loader.steps, self.total_steps)
                 self._has_begun = False
                 self._is_left = False
                 self.epoch = Epoch(number, self)
@@ -247,10 +250,9 @@ class EpochLoop:
                         where="iterate_epochs",
                         remedy="write `for step, batch in epoch` within the loop over the epochs",
                     )
-        # A loop that leaves because of a stop skips no step.
-        if self._is_left and not (self._must_stop and self.step < self._end):
+        if self._is_left and not self._has_left_for_stop():
             self._optimizer.synchronize()
-            self._advance_to(self._end)
+            self._advance_to(self.end)
         if self._plan.folder is None:
             return
         self._save()
@@ -258,54 +260,68 @@ class EpochLoop:
             stops.agreed |= bool(objects.largest(self._context.comm, stops.requested))
             self._exit_if_stopped()
 
+    def _has_left_for_stop(self) -> bool:
+        """Return whether a `break` may answer a stop, and so must skip no step. Collective."""
+        if not self._must_stop or self.step == self.end:
+            return False
+        return bool(objects.largest(self._context.comm, stops.is_announced))
+
     # --- the steps of an epoch ---
     def take_steps(self) -> StepIterator:
         """Yield this rank's steps of the current epoch, and then synchronize. Collective."""
         self._has_begun = True
-        self._optimizer._require_synchronous("iterate_epochs")
+        self._network.require_synchronous("iterate_epochs")
         self._advance_to(self.step)
-        strategy = self._optimizer.strategy
+        strategy = self._network.strategy
         if isinstance(strategy, AsynchronousStrategy):
             strategy._corrections.warns = False  # no program of 0.5.0 has this loop
-            while self.step < self._end and not self._is_left:
+            while self.step < self.end and not self._is_left:
                 yield from self._take_round(strategy)
         else:
             yield from self._take_steps_together()
 
     def _advance_to(self, step: int) -> None:
+        if step > self.step and step != self._position.reached:  # skipped, or by other ranks
+            phases.note_step(None, None, step)
         self.step = step
-        self._optimizer._begin(step)
+        self._begin_step(step)
+
+    def _begin_step(self, step: int) -> None:
+        self._state.current = self.record  # the program may have resumed from another folder
+        self._position.step = step
+        self._position.has_stepped = False
+        self._network.begin(step)  # the other networks count their own updates
 
     def _take_steps_together(self) -> StepIterator:
-        optimizer = self._optimizer
+        position = self._position
         batches = self._loader.epoch(*divmod(self.step, self._loader.steps))
-        for step, batch in zip(range(self.step, self._end), batches, strict=False):
-            optimizer._requests_save = self._is_time_to_save  # summed with the gradients
+        for step, batch in zip(range(self.step, self.end), batches, strict=False):
+            position.requests_save = self._is_time_to_save  # summed with the gradients
             try:
                 yield step, batch
             except GeneratorExit:  # no collective, since only this rank may have an exception
                 self._is_left = True
-                self.step = min(optimizer._step, step + 1)  # this step may not have been taken
+                self.step = position.reached  # this step may not have been taken
                 raise
             self._advance_to(step + 1)
-            self._save_within_epoch(is_due=optimizer._has_save_request)
-        optimizer.synchronize()
+            self._save_within_epoch(is_due=position.has_save_request)
+        self._optimizer.synchronize()
 
     def _take_round(self, strategy: AsynchronousStrategy) -> StepIterator:
         """Yield this rank's steps until the next checkpoint is due.
 
         A rank that leaves or must stop cancels the remaining steps of all ranks.
         """
-        count = steps_until_multiple(self.step, self._end, self._plan.every_steps)
+        count = steps_until_multiple(self.step, self.end, self._plan.every_steps)
         current = StepRound(strategy, self.step, min(int(count), self._round_limit))
         epochs = -(-self.total_steps // self._loader.steps)
         with_empty = sums_on_servers(strategy)
         batches = endless_batches(self._loader, self.step, epochs, with_empty=with_empty)
         done = 0
-        with closing(self._optimizer._claim_steps(current.budget, self._must_cancel)) as tickets:
+        with closing(self._network.claim_steps(current.budget, self._must_cancel)) as tickets:
             for ticket in tickets:
                 step = current.step_of(ticket)
-                self._optimizer._begin(step)
+                self._begin_step(step)
                 try:
                     yield step, next(batches)
                 except GeneratorExit:  # the other ranks cannot end the round without this one
@@ -325,13 +341,13 @@ class EpochLoop:
         sums = current.finish(local, done)
         self._is_left = bool(objects.largest(self._context.comm, self._is_left))
         self._advance_to(current.reached)
-        if sums.stop or self.step == self._end:
+        if sums.stop or self.step == self.end:
             self._optimizer.synchronize()  # this also passes on a stop request
         if not self._is_left:
             self._save_within_epoch(is_due=bool(sums.due))
         if self._seconds:
             seconds = self._seconds
-            if self.step < self._end:  # otherwise the epoch's checkpoint comes first
+            if self.step < self.end:  # otherwise the epoch's checkpoint comes first
                 seconds -= time.monotonic() - self._saved_at
             self._round_limit = current.steps_within(seconds, self.total_steps)
 
@@ -344,22 +360,17 @@ class EpochLoop:
     def _must_stop(self) -> bool:
         return self._plan.folder is not None and stops.agreed
 
-    @property
-    def _order(self) -> dict[str, int]:
-        sampler = self._loader.sampler
-        return {name: getattr(sampler, name) for name in ("samples", "global_batch", "seed")}
-
     def _save_within_epoch(self, *, is_due: bool) -> None:
         every = self._plan.every_steps
         is_due = is_due or self._must_stop or bool(every and self.step % every == 0)
-        if is_due and self.step < self._end:
+        if is_due and self.step < self.end:
             self._save()
             self._exit_if_stopped()
 
     def _save(self) -> None:
         if self._plan.folder is not None:
-            values = {**self.values, ORDER: self._order}
-            self._optimizer._save_with_values(self._plan.folder, self.step, KEEP, values)
+            self._state.current = self.record
+            self._state.save(self._plan.folder, self.step, KEEP, None, self._optimizer.synchronize)
             self._saved_at = time.monotonic()
 
     def _exit_if_stopped(self) -> None:
@@ -367,24 +378,17 @@ class EpochLoop:
             self._note(f"stopped, and saved step {self.step} of {self.total_steps}")
             sys.exit(STOPPED)
 
-    def _resume(self, folder: Path) -> None:
-        loops.check_folder_identity(folder, self._context, will_train=True)
-        resumed = self._optimizer.resume(folder)
+    def _resume(self) -> None:
+        resumed = None
+        if (folder := self._plan.folder) is not None:
+            stops.catch_signals()
+            self._resources.enter_context(running_job(lambda: stops.requested))
+            loops.check_folder_identity(folder, self._context, will_train=True)
+            resumed = self._optimizer.resume(folder)
+        self._state.begin_loop(self.record, self._samples, resumed)
         if resumed is None:
             return
-        order = resumed.values.pop(ORDER, None)  # a checkpoint of `save` has none
-        for name, value in self._order.items():
-            if isinstance(order, dict) and order.get(name) != value:
-                raise CheckpointError(
-                    f"the loop was saved with {name}={order.get(name)}, but now has {value}, so "
-                    "its steps would mean other samples",
-                    file=resumed.path,
-                    remedy="restore that value; or keep only the weights and the optimizer: call "
-                    "optimizer.resume(FILE), and give iterate_epochs another folder",
-                    agreed=True,
-                )
-        self.values.update(resumed.values)
-        self.step = resumed.step
+        self.step = self._position.step = resumed.step
         if self.step < self.total_steps:
             self._note(f"resuming at step {self.step} of {self.total_steps}")
         else:

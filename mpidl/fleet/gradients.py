@@ -66,7 +66,7 @@ class BackwardPasses:
         self._scale(start, stop)
         self.strategy.on_gradients_ready(start, stop)
 
-    def finish(self, count: int) -> None:
+    def finish(self, count: float) -> None:
         """Finish accumulating and scaling the gradients, before the optimizer step.
 
         Args:

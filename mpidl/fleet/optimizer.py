@@ -2,40 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
-from functools import cached_property
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from mpidl.backend import Array
 from mpidl.backend.array import as_number
-from mpidl.collectives import broadcast
-from mpidl.comm import mpi, objects
-from mpidl.comm.resources import RunResources
+from mpidl.checkpoint.companions import RESERVED_NAMES
+from mpidl.comm import mpi
 from mpidl.compat import with_former_arguments, with_former_names
-from mpidl.config.sync import recommend_recipe
 from mpidl.data import Reader
-from mpidl.data.loading.loader import batch_listeners
 from mpidl.distributed.paddle import is_paddle_object
-from mpidl.errors import ConfigError, MpidlError, NumericsError
+from mpidl.errors import ConfigError, MpidlError
 from mpidl.fleet import ranks
 from mpidl.fleet.epochs import MINUTES, Epoch, EpochLoop, LoopPlan
-from mpidl.fleet.gradients import BackwardPasses, StepUnlessIdle
+from mpidl.fleet.network import LoopNetwork
 from mpidl.fleet.pytorch import reject_pytorch
-from mpidl.fleet.safeguards import LoopSafeguards
-from mpidl.fleet.saving import LoopCheckpoints, Resumed
-from mpidl.fleet.stopping import stops
-from mpidl.log import logger
-from mpidl.modeling.build import build_strategy, localize_batch_norm
-from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
+from mpidl.fleet.saving import Resumed
+from mpidl.fleet.state import LoopState
+from mpidl.modeling.handbuilt.metadata import ModelDescriber
 from mpidl.modeling.handbuilt.normalization import Normalization
-from mpidl.nn import Loss, Model, WholeStorage
-from mpidl.optim import Adam, Optimizer, Stateful
-from mpidl.sync import AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
-from mpidl.train.step.dynamic_parameters import DynamicParameters
-from mpidl.train.step.guard import LoopReplica, ReplicaGuard
-from mpidl.train.step.shared_state import SharedState
+from mpidl.nn import Loss, Model
+from mpidl.optim import Optimizer
+from mpidl.sync import AsynchronousStrategy, StepScalars
 
 if TYPE_CHECKING:
     from paddle.optimizer import Optimizer as PaddleOptimizer
@@ -43,10 +32,43 @@ if TYPE_CHECKING:
 Unwrapped = TypeVar("Unwrapped", bound="PaddleOptimizer")
 
 
-def _check_clip_norm(clip_norm: float) -> None:
-    if not clip_norm >= 0:
-        what = f"clip_norm must be at least 0, got {clip_norm}"
-        raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
+def _select_networks(others: object, model: Model) -> dict[str, LoopNetwork]:
+    """Check the argument `others` of the optimizer of `model`, and return its networks."""
+    remedy = 'pass others={"NAME": fleet.distributed_optimizer(ITS_OPTIMIZER, ITS_MODEL)}'
+
+    def invalid(what: str) -> ConfigError:
+        return ConfigError(what, option="others", remedy=remedy)
+
+    if not isinstance(others, Mapping):
+        raise invalid(f"others must be a dict, got {type(others).__name__}")
+    networks: dict[str, LoopNetwork] = {}
+    for name, other in others.items():
+        if not (isinstance(name, str) and name.isidentifier()) or name in RESERVED_NAMES:
+            reserved = ", ".join(RESERVED_NAMES)
+            raise invalid(f"a name must be an identifier other than {reserved}; got {name!r}")
+        if not isinstance(other, DistributedOptimizer):
+            raise invalid(f"{name} must be a distributed optimizer, got {type(other).__name__}")
+        if other.model is model or any(other.model is known.model for known in networks.values()):
+            raise invalid(f"{name} must have its own model")
+        if other._loop_state.others or other.context is not ranks.members():
+            raise invalid(f"{name} must have the same ranks as this optimizer, and no others")
+        other._loop_network.require_open()
+        _check_shared_loop(other._loop_network)
+        networks[name] = other._loop_network
+    return dict(sorted(networks.items()))
+
+
+def _check_shared_loop(other: LoopNetwork) -> None:
+    """Reject strategies that assign each step to a worker, which they do for one model only."""
+    both = ranks.chosen(), other.settings
+    names = [sync.strategy for sync in both if issubclass(sync.chosen, AsynchronousStrategy)]
+    if names and (names != ["hogwild", "hogwild"] or other.strategy.group.node_count > 1):
+        raise ConfigError(
+            f"{names[0]} cannot train several networks in this loop",
+            option="others",
+            remedy="give all networks synchronous strategies, such as allreduce, or hogwild on one "
+            "node; or join them into one model",
+        )
 
 
 @with_former_names
@@ -68,6 +90,8 @@ class DistributedOptimizer:
         clip_norm: Gradient clipping: the maximum norm of the gradient of each update, after the sum
             over the ranks if the strategy has one. 0 disables it.
         normalization: The fields and their scaling, which `save` stores. The loop applies it.
+        others: The distributed optimizers of further networks by name, such as {"decoder": second}.
+            This optimizer saves, resumes and synchronizes them together with its own model.
 
     Raises:
         ConfigError: On all ranks, if `init` has not been called, or if the strategy does not
@@ -90,12 +114,7 @@ class DistributedOptimizer:
         4
     """
 
-    # For `iterate_epochs`: whether this rank finds a checkpoint due, and whether any rank did so
-    # in the last step
-    _requests_save = False
-    _has_save_request = False
-
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         optimizer: Optimizer,
         model: Model,
@@ -106,55 +125,21 @@ class DistributedOptimizer:
         seed: int = 0,
         clip_norm: float = 0.0,
         normalization: Normalization | None = None,
+        others: Mapping[str, DistributedOptimizer] | None = None,
     ) -> None:
         reject_pytorch(optimizer, model)
-        model.ops._use_device()
-        self._settings = ranks.chosen()
         self.context = ranks.members()
-        localize_batch_norm(model, self._settings, self.context.size)
-        on_host = self.context.allgather_object(model.ops.name == "numpy", bool)
-        run = RunInfo(
-            ranks=self.context.size,
-            epoch_steps=epoch_steps,
-            micro_batches=micro_batches,
-            seed=seed,
-            optimizer=type(optimizer).__name__,
-            per_tensor=optimizer.per_tensor,
-            sparse_updates=optimizer.is_sparse(optimizer.options),
-            needs_collective=model.needs_collective,
-            host_memory=all(on_host),
-            mixed=len(set(on_host)) > 1,
-        )
-        with self.context.fail_together("setting up the strategy"):
-            self._settings.chosen.check(self._settings.options, run)
-            check_normalization(normalization, model)
-            _check_clip_norm(clip_norm)
-        if isinstance(optimizer, Adam) and self.context.is_root:
-            for text in recommend_recipe(self._settings, self.context.size):
-                logger.notice(text)
+        with self.context.fail_together("checking the other networks"):
+            networks = {} if others is None else _select_networks(others, model)
+        describer = ModelDescriber(model, loss, normalization)
+        network = LoopNetwork(optimizer, describer, epoch_steps, micro_batches, seed, clip_norm)
+        if not networks:  # which have had the same notes
+            network.log_advice()
         self.model = model
         self.optimizer = optimizer
-        self._describer = ModelDescriber(model, loss, normalization)
-        model.parameters.initialize_if_untouched(seed)
-        values = model.parameters.values.copy()  # the strategy may move the parameters
-        self._resources = RunResources()
-        with self._resources.collect():
-            self.strategy = build_strategy(self._settings, model.parameters, self.context, run)
-        if self.strategy.shard is not model.parameters:
-            optimizer.bind(self.strategy.shard)
-        self._passes = BackwardPasses(model, self.strategy, micro_batches)
-        self._dynamic = DynamicParameters(self.strategy, optimizer, extra=False)
-        self._finish = StepUnlessIdle(self._passes, optimizer, self._dynamic, clip_norm)
-        self._guard = ReplicaGuard(LoopReplica(model, self.strategy, self._dynamic))
-        with self._resources.collect():
-            self._shared = SharedState(model, self.context, seed, self.strategy)
-        self._begin(0)
-        for array in (values, model.parameters.state):
-            broadcast(array, comm=self.strategy.group, name="parameters")
-        self.strategy.load_values(values)
-        self.strategy.start()
-        self._loop_safeguards = LoopSafeguards(self.strategy, self._settings.strategy)
-        self._loop_safeguards.record_weights()
+        self.strategy = network.strategy
+        self._loop_network = network
+        self._loop_state = LoopState(network, networks)
 
     def close(self) -> None:
         """Synchronize the ranks, and free communicators, windows and threads. Collective.
@@ -163,19 +148,9 @@ class DistributedOptimizer:
         """
         if self.strategy.group.is_freed or mpi.is_finalized:
             return
-        self._require_synchronous("close")
+        self._loop_network.require_synchronous("close")
         self.synchronize()
-        parameters = self.model.parameters
-        if not parameters.on_demand:  # the strategy may have sharded or shared the buffers
-            length = parameters.length + parameters.spare.size
-            message = parameters.ops.xp.zeros(length, parameters.dtype)
-            parameters.use(WholeStorage(self.strategy.values().copy(), message))
-        self._free()
-
-    def _free(self) -> None:
-        self.model.runtime.reduce = None
-        self.model.runtime._unset_key()
-        self._resources.free()
+        self._loop_network.close()
 
     def __enter__(self) -> Self:
         """Return this optimizer."""
@@ -186,20 +161,16 @@ class DistributedOptimizer:
         if error is None:
             self.close()
         elif self.context.size == 1 or (isinstance(error, MpidlError) and error.agreed):
-            self._free()
+            self._loop_network.free()
 
-    def _require_open(self) -> None:
-        mpi.require_running()
-        self.model.ops._use_device()
-        if self.strategy.group.is_freed:
-            raise ConfigError(
-                "the optimizer is closed", where="mpidl.fleet", remedy="create a new optimizer"
-            )
+    @property
+    def loop_values(self) -> dict[str, Any]:
+        """The dict `epoch.values` of `iterate_epochs`, also before and after the loop.
 
-    def _begin(self, step: int) -> None:
-        """Reseed random layers such as dropout for the next micro-batch of `step`."""
-        self._step = step
-        self._shared.begin(step, self._passes.done, self._passes.count)
+        Before the loop, call `resume(folder)` to get the saved values. Each further loop starts
+        with a new dict.
+        """
+        return self._loop_state.current.values
 
     @property
     def state(self) -> dict[str, Array]:
@@ -215,7 +186,7 @@ class DistributedOptimizer:
             own: The number of samples on this rank in this step, over all its micro-batches. It may
                 differ between ranks, and may be 0.
         """
-        self._passes.samples = own
+        self._loop_network.passes.samples = own
         divisor = own if self.strategy.averages_locally else own * self.context.size
         self.model.runtime.sample_weight = 1 / max(divisor, 1)
         return divisor
@@ -227,10 +198,11 @@ class DistributedOptimizer:
             ConfigError: This step has already run as many backward passes as `micro_batches`
                 allows.
         """
-        self._require_open()
-        self._passes.on_gradients_ready(start, stop)
-        if start == 0 and self._passes.done < self._passes.count:
-            self._begin(self._step)
+        network = self._loop_network
+        network.require_open()
+        network.passes.on_gradients_ready(start, stop)
+        if start == 0 and network.passes.done < network.passes.count:
+            network.begin(network.step)
 
     def step(
         self, lr: float, *, count: int, loss: float = 0.0, correct: float = 0.0
@@ -252,36 +224,9 @@ class DistributedOptimizer:
             ConfigError: Fewer backward passes have run than `micro_batches` requires, or the
                 strategy needs a loop over `iterate_steps`.
         """
-        self._require_open()
-        if "_checkpoints" in vars(self):  # created by `resume`
-            self._checkpoints.lock.before_step()
+        self._loop_network.require_open()
         lr, count, loss, correct = map(as_number, (lr, count, loss, correct))
-        self._loop_safeguards.before_step(lr)
-        self._passes.finish(count)
-        if not self._step and self.context.is_root:
-            self._warn_if_count_missing()
-        local = StepScalars(loss, correct, count=count, stop=float(stops.requested))
-        local.due = float(self._requests_save)
-        sums = self._finish.run(local, lr)
-        self._has_save_request = bool(sums.due)
-        self._dynamic.end_step()
-        self._loop_safeguards.sample_weights()
-        if isinstance(self.strategy, SynchronousStrategy):
-            stops.record(sums.stop)
-        self._begin(self._step + 1)
-        return sums
-
-    def _warn_if_count_missing(self) -> None:
-        """Warn if optimizer moments were loaded without the matching step count."""
-        optimizer = self.optimizer
-        fresh = optimizer.count or not any(optimizer.decay_rates)
-        if not fresh and any(
-            bool(self.model.ops.xp.any(moment)) for moment in optimizer.state.values()
-        ):
-            logger.notice(
-                "the optimizer has nonzero moments but a step count of 0, so its bias correction "
-                "is wrong: set optimizer.optimizer.count, or use its save and resume"
-            )
+        return self._loop_network.update(StepScalars(loss, correct, count=count), lr)
 
     def iterate_epochs(
         self,
@@ -321,10 +266,10 @@ class DistributedOptimizer:
                 number of samples, global batch or seed.
             ConfigError: On all ranks, if an argument is invalid or differs between the ranks.
         """
-        self._require_synchronous("iterate_epochs")
+        self._loop_network.require_synchronous("iterate_epochs")
         path = None if folder is None else Path(folder).expanduser()
         plan = LoopPlan(global_batch, epochs, steps, path, every_minutes, every_steps, seed)
-        return EpochLoop(self, dataset, plan).run()
+        return EpochLoop(self, self._loop_state, dataset, plan).run()
 
     def iterate_steps(self, steps: int) -> Iterator[int]:
         """Yield step numbers; each worker gets `steps` steps on average. Collective.
@@ -334,60 +279,19 @@ class DistributedOptimizer:
         and get none. The loop may be left with `break`; if you have stored the iterator in a
         variable, then also call its `close` method. For a dataset, prefer `iterate_epochs`.
         """
-        self._require_open()
+        self._loop_network.require_open()
         if not isinstance(self.strategy, AsynchronousStrategy):
             yield from range(steps)
             return
-        self._loop_safeguards.note_range(steps, self.strategy.workers)
-        yield from self._claim_steps(steps * self.strategy.workers)
-
-    def _claim_steps(
-        self, budget: int, must_cancel: Callable[[], bool] = bool
-    ) -> Generator[int, None, None]:
-        """Yield this rank's part of the numbers below `budget`, or serve. Collective."""
-        strategy = self.strategy
-        assert isinstance(strategy, AsynchronousStrategy)
-        safeguards = self._loop_safeguards
-        safeguards.check_weights()
-        safeguards.share()
-        if self.context.rank >= strategy.workers:
-            stops.defer_signals()  # a server never reaches `should_stop` in the loop's body
-        strategy._must_cancel = must_cancel
-        strategy.begin_epoch(budget)
-        strategy.serve()
-        stops.apart = True
-        if strategy.workers < self.context.size:
-            batch_listeners.add(safeguards.check_sampler)
-        try:
-            while (ticket := strategy.next_step()) is not None:
-                safeguards.sample_weights()
-                yield ticket
-                safeguards.check_weights()
-        finally:
-            stops.apart = False
-            safeguards.check_weights()  # after a `break`
-            batch_listeners.discard(safeguards.check_sampler)
-            strategy.end_epoch()
-            strategy._must_cancel = bool
-            safeguards.record_weights()
+        self._loop_network.safeguards.note_range(steps, self.strategy.workers)
+        yield from self._loop_network.claim_steps(steps * self.strategy.workers)
 
     def synchronize(self) -> None:
         """Make the parameters identical on all ranks, for example before evaluation. Collective.
 
         With an asynchronous strategy, this also propagates stop requests to all ranks.
         """
-        self._require_open()
-        if isinstance(self.strategy, AsynchronousStrategy):
-            self._loop_safeguards.check_weights()
-        with self._resources.collect():
-            self._shared.synchronize()
-        sums = self.strategy.synchronize()
-        self._loop_safeguards.record_weights()
-        asked = sums.stop
-        if isinstance(self.strategy, AsynchronousStrategy):
-            self._loop_safeguards.share()
-            asked = objects.largest(self.context.comm, stops.requested)
-        stops.agreed |= bool(asked)
+        self._loop_state.synchronize()
 
     def values(self) -> Array:
         """Return the flat parameters of the whole model. Collective."""
@@ -400,13 +304,6 @@ class DistributedOptimizer:
         return self.strategy.report()
 
     # --- checkpoints ---
-    @cached_property
-    def _checkpoints(self) -> LoopCheckpoints:
-        stateful: dict[str, Stateful] = {"statistics": self._shared, "dynamic": self._dynamic}
-        return LoopCheckpoints(
-            self._describer, self.optimizer, self.strategy, stateful, self._settings
-        )
-
     def save(
         self, path: str | Path, step: int | None = None, *, keep: int = 0, **values: Any
     ) -> Path:
@@ -414,6 +311,7 @@ class DistributedOptimizer:
 
         The file has checksums and is written atomically. Saving does not affect the training.
         If the replicas differ, a warning names the tensor, and rank 0's parameters are saved.
+        A save to the folder of `iterate_epochs` includes `loop_values`.
 
         Args:
             path: A directory, which gets one file per saved step, or a single file "NAME.h5", which
@@ -432,49 +330,13 @@ class DistributedOptimizer:
             ConfigError: A value has an unsupported type, or an asynchronous `iterate_steps` loop is
                 in progress.
         """
-        return self._save_with_values(Path(path), step, keep, values)
-
-    def _save_with_values(
-        self, path: Path, step: int | None, keep: int, values: dict[str, Any]
-    ) -> Path:
-        self._require_synchronous("save")
-        self._requests_save = False
-        self._has_save_request = False
-        checkpoints, strategy = self._checkpoints, self.strategy
-        differ = self._shared.replicas_differ
-        differ |= isinstance(strategy, SynchronousStrategy) and strategy.replicas_differ
-        state = checkpoints.state()
-        self.synchronize()
-        saved_step = self.context.bcast_object(self._step if step is None else step, int)
-        with self._using_one_replica(saved_step):
-            file = checkpoints.write(path, saved_step, state, self._step, values, keep)
-        if differ:
-            checkpoints.load_state(state)
-        return file
-
-    @contextmanager
-    def _using_one_replica(self, step: int) -> Iterator[None]:
-        """Compare the replicas. If they differ, all ranks have rank 0's within the block."""
-        arrays: list[Array] = []
-        try:
-            self._guard.check(step, synchronized=True)
-        except NumericsError as error:
-            if self.context.is_root:
-                logger.warning(f"the replicas differ, and only rank 0's is saved: {error}")
-            arrays = [self.model.parameters.values, self.model.parameters.state]
-        originals = [array.copy() for array in arrays]
-        try:
-            for array in arrays:  # each rank writes a part of it
-                broadcast(array, comm=self.strategy.group, name="parameters")
-            yield
-        finally:
-            for array, original in zip(arrays, originals, strict=True):
-                array[...] = original
+        return self._loop_state.save(Path(path), step, keep, values, self.synchronize)
 
     def resume(self, path: str | Path) -> Resumed | None:
         """Load a checkpoint written by `save`, on any number of ranks. Collective.
 
-        A warning names the first difference in the layers or in the normalization.
+        A warning names the first difference in the layers or in the normalization. From the folder
+        of `iterate_epochs`, this also restores `loop_values`, unless that loop is running.
 
         Args:
             path: The path given to `save`. From a directory, the newest intact file is loaded.
@@ -486,24 +348,7 @@ class DistributedOptimizer:
             CheckpointError: On all ranks, if the file is corrupt or belongs to another model or
                 optimizer.
         """
-        self._require_synchronous("resume")
-        loaded = self._checkpoints.read(Path(path))
-        if loaded is None:
-            return None
-        resumed, taken = loaded
-        self._begin(taken)
-        self._loop_safeguards.record_weights()
-        return resumed
-
-    def _require_synchronous(self, what: str) -> None:
-        self._require_open()
-        if stops.apart:
-            raise ConfigError(
-                f"{what} needs all ranks and cannot be called while they train asynchronously",
-                where="mpidl.fleet",
-                remedy="call it after the loop over iterate_steps or over an epoch; to save more "
-                "often, give iterate_epochs a folder",
-            )
+        return self._loop_state.resume(Path(path))
 
 
 @overload
@@ -514,6 +359,7 @@ def distributed_optimizer(
     loss: Loss | None = None,
     clip_norm: float = 0.0,
     normalization: Normalization | None = None,
+    others: Mapping[str, DistributedOptimizer] | None = None,
 ) -> DistributedOptimizer: ...
 
 
@@ -535,6 +381,7 @@ def distributed_optimizer(
     strategy: ranks.DistributedStrategy | None = None,
     clip_norm: float = 0.0,
     normalization: Normalization | None = None,
+    others: Mapping[str, DistributedOptimizer] | None = None,
 ) -> DistributedOptimizer | PaddleOptimizer:
     """Return a `DistributedOptimizer` with the default options, as in Fleet. Collective.
 
@@ -548,6 +395,8 @@ def distributed_optimizer(
         strategy: For a Paddle optimizer only. Its flags are checked as in `init`.
         clip_norm: Gradient clipping by global norm, for an mpidl optimizer. 0 disables it.
         normalization: The fields and their scaling, which `save` stores. The loop applies it.
+        others: The distributed optimizers of further networks by name, such as {"decoder": second}.
+            This optimizer saves, resumes and synchronizes them together with its own model.
 
     Example:
         >>> from mpidl import fleet
@@ -566,9 +415,10 @@ def distributed_optimizer(
                 "clip_norm cannot be used with a Paddle optimizer",
                 remedy="give the optimizer grad_clip=paddle.nn.ClipGradByGlobalNorm(...)",
             )
-        if normalization is not None:
-            what = "normalization cannot be used with a Paddle optimizer"
-            raise ConfigError(what, option="normalization", remedy="omit it")
+        for option, value in {"normalization": normalization, "others": others}.items():
+            if value is not None:
+                what = f"{option} cannot be used with a Paddle optimizer"
+                raise ConfigError(what, option=option, remedy="omit it")
         is_positional = type(model).__name__ == "DistributedStrategy"  # Paddle's or mpidl's
         ranks.register_paddle_optimizer(optimizer, model if is_positional else strategy)
         return optimizer
@@ -576,5 +426,5 @@ def distributed_optimizer(
     if model is None or isinstance(model, ranks.DistributedStrategy) or strategy is not None:
         raise TypeError("an mpidl optimizer needs its model; pass the strategy to fleet.init")
     return DistributedOptimizer(
-        optimizer, model, loss=loss, clip_norm=clip_norm, normalization=normalization
+        optimizer, model, loss=loss, clip_norm=clip_norm, normalization=normalization, others=others
     )

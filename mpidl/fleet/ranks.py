@@ -16,6 +16,7 @@ from mpidl.compat import differences, with_former_names
 from mpidl.compat.names import warn
 from mpidl.compat.tables import GIVEN
 from mpidl.config import SyncConfig
+from mpidl.config.defaults import read_release
 from mpidl.distributed.paddle import is_paddle_imported, is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet.paddle_strategy import check_paddle_flags, connect_paddle, require_all_reduce
@@ -49,6 +50,7 @@ def rename_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
 
 # Process-wide state, set by `init` and used by optimizers that are created later
 _settings: SyncConfig | None = None
+_defaults: str | None = None
 _context: Context | None = None
 _strategy: object = None
 _has_paddle = False  # whether Paddle is connected to these ranks and settings
@@ -91,6 +93,7 @@ def init(
     *,
     comm: MPITypes.Comm | Context | None = None,
     is_collective: bool = True,
+    defaults: str | None = None,
     **options: Any,
 ) -> None:
     """Initialize MPI and select the strategy for optimizers that are created later. Collective.
@@ -104,6 +107,7 @@ def init(
         comm: The ranks that train. Defaults to the ranks of an earlier `init`, or to all ranks.
             Only these ranks call this package, and they never wait for other ranks.
         is_collective: Accepted for compatibility with PaddlePaddle; must be True.
+        defaults: The release whose recommended defaults apply, such as "0.12", as in a run.
         options: The strategy's options, as in the [sync] section. They override the options of a
             `DistributedStrategy`.
 
@@ -116,7 +120,7 @@ def init(
         >>> fleet.worker_index(), fleet.worker_num()
         (0, 1)
     """
-    global _settings, _context, _strategy, _has_paddle
+    global _settings, _defaults, _context, _strategy, _has_paddle
     _reject_paddle_object(strategy)
     _reject_paddle_object(options.pop("role_maker", None))
     options.pop("log_level", None)  # of Paddle Fleet's logger
@@ -147,7 +151,9 @@ def init(
         usable = isinstance(given, int | float) and given >= 0  # else rejected below
         context = ranks.join_ranks(comm, given if usable else None)
     with context.fail_together("fleet.init"):
+        release = None if defaults is None else read_release(defaults, "fleet.init")
         _settings = DistributedStrategy(name, options).settings()
+    _defaults = release
     _context = context
     limit = _settings.watchdog
     watchdog.start(context.comm, None if limit == "auto" else limit)
@@ -218,6 +224,11 @@ def chosen() -> SyncConfig:
     return _settings
 
 
+def chosen_defaults() -> str | None:
+    """Return the `defaults` of the last call to `init`."""
+    return _defaults
+
+
 def members() -> Context:
     """Return the `Context` of the ranks given to `init`, or of all ranks before `init`."""
     return _context or ranks.init()
@@ -247,7 +258,10 @@ def create_ops(name: str = "auto", *, tf32: bool = False) -> Ops:
 
 
 def worker_index() -> int:
-    """Return this rank's index among the ranks given to `init`."""
+    """Return this rank's index among the ranks given to `init`.
+
+    Parameter servers come after the workers, so divide data by this index only if `is_worker()`.
+    """
     return members().rank
 
 

@@ -2,44 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
-from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint import loops
-from mpidl.checkpoint.file.format import SHARED_FILES_VERSION, version_for
+from mpidl.checkpoint.file.format import LOOP_STATE_VERSION, SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_usable, log_dropped
-from mpidl.comm import codec
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig, SyncConfig
 from mpidl.config.sections import DataConfig, LossConfig, OptimConfig
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
-from mpidl.errors import CheckpointError, ConfigError, MpidlError
+from mpidl.errors import CheckpointError, MpidlError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, name_loss
-from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.python_state import modules_of
 from mpidl.models.defaults import shorten
 from mpidl.nn import Loss, Model
-from mpidl.optim import OPTIMIZERS, Optimizer, RunState, Stateful
+from mpidl.optim import OPTIMIZERS, SGD, Optimizer, RunState, Stateful
 from mpidl.options import Place
 from mpidl.sync import AnyStrategy
 from mpidl.task import InputSpec
-from mpidl.train.step.shared_state import SharedState
 
 INPUTS, TARGETS = "x", "y"  # default field names
 Tree = dict[str, Any]
+
+
+def name_optimizer(optimizer: Optimizer) -> str:
+    """Return the name of a built-in optimizer in [optim], or ""."""
+    return next((name for name in OPTIMIZERS if OPTIMIZERS[name] is type(optimizer)), "")
+
+
+def configure_loop(optimizer: Optimizer, sync: SyncConfig, defaults: str | None) -> Config:
+    """Return the settings of a run to which the table of defaults applies as to this loop."""
+    is_sgd = isinstance(optimizer, SGD)  # the table treats all other optimizers as Adam
+    optim = OptimConfig.read({"name": "sgd" if is_sgd else "adam"}, Place(("optim",)))
+    return Config(data=DataConfig(train=""), optim=optim, sync=sync, defaults=defaults)
 
 
 def describe_loop(
@@ -50,7 +57,7 @@ def describe_loop(
     The input specification is empty unless the model and the loss are both built in.
     `ModelDescriber` describes all other models.
     """
-    name = next((name for name in OPTIMIZERS if OPTIMIZERS[name] is type(optimizer)), None)
+    name = name_optimizer(optimizer)
     optim = {"name": name, **msgspec.to_builtins(optimizer.options)} if name else {}
     config = Config(
         data=DataConfig(train=""),
@@ -89,7 +96,8 @@ def _spec(model: Model, loss: Loss, config: Config) -> InputSpec:
     return choose_task(Manifest(FORMAT, VERSION, "shards", 0, fields, ()), config).spec
 
 
-VALUES, STEPS = "values", "steps"  # sections of the run state
+# Entries and sections of the run state
+VALUES, STEPS, LOOP, LOOP_VALUES = "values", "steps", "loop", "loop_values"
 SUFFIX = ".h5"
 
 
@@ -145,50 +153,36 @@ class LoopCheckpoints:
         for name, part in self.stateful.items():
             part.load_state(state.take_section(name))
 
-    def write(
-        self,
-        target: Path,
-        step: int,
-        state: RunState,
-        optimizer_steps: int,
-        values: dict[str, Any],
-        keep: int,
-    ) -> Path:
-        """Write a checkpoint and return its path. The parameters must be identical on all ranks.
-
-        Args:
-            target: A directory, or a file whose name ends in ".h5".
-            step: The step to store, which also names the file in a directory.
-            state: The result of `state`, including per-rank entries.
-            optimizer_steps: The optimizer's step count.
-            values: Additional values of this rank.
-            keep: Number of newest files to keep in the directory; 0 keeps all.
-        """
-        state.set_numbers(own=True, **{STEPS: optimizer_steps})
-        state.add(VALUES, self._pack(values))
-        for part in self.stateful.values():
-            if isinstance(part, SharedState):
-                state = part.complete(state)
-        single = target.suffix == SUFFIX
-        path = target if single else ckpt.checkpoint_path(_checkpoint_folder(target), step)
-        selected = self.arrays.select(self._meta(step, path), state)
-        on_host = self.model.ops.name == "numpy"
-        snapshot = selected if on_host else selected.copy(self.model.ops.to_host)
-        if not single:
-            self.lock.before_save(path.parent, step, self.context)
-        finish = (lambda: None) if single else partial(loops.prune_loop_folder, path, step, keep)
-        ckpt.begin_writing(path, snapshot, self.context, finish).finish()
+    def prepare(self, target: Path, step: int) -> Path:
+        """Return the file for a save to a directory, which is locked, or to a file "NAME.h5"."""
+        if target.suffix == SUFFIX:
+            return target
+        path = ckpt.checkpoint_path(_checkpoint_folder(target), step)
+        self.lock.before_save(path.parent, step, self.context)
         return path
 
-    def _pack(self, values: dict[str, Any]) -> RunState:
-        """Encode values as byte arrays; values equal on all ranks are stored once."""
-        with self.context.fail_together("saving the values of the loop"):
-            packed = {name: _encode(name, value) for name, value in values.items()}
-        parts = {name: [raw] for name, raw in packed.items()}
-        state, differing = RunState(), loops.compare_ranks(parts, self.context).differing
-        for name, raw in packed.items():
-            (state.own if name in differing else state.shared)[name] = np.frombuffer(raw, np.uint8)
-        return state
+    def write(
+        self,
+        path: Path,
+        step: int,
+        state: RunState,
+        finish: Callable[[], None],
+        *,
+        is_extended: bool,
+    ) -> None:
+        """Write a checkpoint. The parameters must be identical on all ranks.
+
+        Args:
+            finish: Called on rank 0 when the file is complete.
+            is_extended: Whether `state` needs `LOOP_STATE_VERSION`.
+        """
+        meta = self._meta(step, path)
+        if is_extended:
+            meta = msgspec.structs.replace(meta, version=max(meta.version, LOOP_STATE_VERSION))
+        selected = self.arrays.select(meta, state)
+        on_host = self.model.ops.name == "numpy"
+        snapshot = selected if on_host else selected.copy(self.model.ops.to_host)
+        ckpt.begin_writing(path, snapshot, self.context, finish).finish()
 
     @cached_property
     def _origin(self) -> JobOrigin:
@@ -212,15 +206,10 @@ class LoopCheckpoints:
         return meta
 
     # --- resuming ---
-    def read(self, source: Path) -> tuple[Resumed, int] | None:
-        """Restore the model, optimizer and strategy from a checkpoint.
-
-        Args:
-            source: A file, or a directory whose newest intact file is loaded.
-
-        Returns:
-            The resume point and the optimizer's step count, or None if there is no checkpoint yet.
-        """
+    def load(
+        self, source: Path, complete: Callable[[Path, ckpt.Snapshot], None]
+    ) -> tuple[Path, ckpt.Snapshot] | None:
+        """Read a file, or a directory's newest intact one; see `load_for_loop`. None if absent."""
         loops.require_permission("train", self.context)
         place = self.context.on_root(lambda: _find(source), f"looking into {source}", str)
         is_file = Path(place or source).suffix == SUFFIX
@@ -229,22 +218,27 @@ class LoopCheckpoints:
             self.lock.before_restore(Path(place or source), self.context, will_save=not place)
         if not place:
             return None
-        path, snapshot = loops.load_for_loop(Path(place), self.context, is_file=is_file)
+        return loops.load_for_loop(Path(place), self.context, is_file=is_file, complete=complete)
+
+    def restore(self, path: Path, snapshot: ckpt.Snapshot) -> tuple[RunState, int]:
+        """Restore the model, optimizer and strategy. Return the other state and the step count."""
+        # `LoopState` decides which of the per-rank values are lost.
+        prefixes = f"{VALUES}.", f"{LOOP_VALUES}."
+        local = {n: arrays for n, arrays in snapshot.meta.own.items() if not n.startswith(prefixes)}
+        without_values = msgspec.structs.replace(snapshot.meta, own=local)
         with route_messages(logger.notice if self.context.is_root else None):
             self._check(snapshot.meta, set(snapshot.datasets), str(path))
             compare = partial(self._compare, snapshot.meta, str(path))
             self.context.on_root(compare, f"comparing the model with {path}")
             state = self.arrays.fill([snapshot])
-            state = keep_usable(state, snapshot.meta, self.sync, self.arrays)
+            state = keep_usable(state, without_values, self.sync, self.arrays)
             optimizer_steps = int(state.take_number(STEPS, snapshot.meta.step))
-            values = state.take_section(VALUES)
             self.arrays.optimizer.count = optimizer_steps
             self.strategy.start()
             self.load_state(state)
             unused = [name for name in state.names() if name.startswith("strategy.")]
             log_dropped(unused, "the loop has other settings now")
-        decoded = {name: _decode(name, values.take(name), str(path)) for name in [*values.names()]}
-        return Resumed(snapshot.meta.step, decoded, path), optimizer_steps
+        return state, optimizer_steps
 
     def _compare(self, meta: ckpt.Meta, file: str) -> None:
         """Log what differs between the model and a checkpoint with the same parameter shapes."""
@@ -312,27 +306,3 @@ def _normalization_notices(meta: ckpt.Meta, file: str) -> Iterator[str]:
                 f"the model was trained on {field.name!r} as (value - mean) / std, with mean "
                 f"{mean} and std {std}: normalize it in the same way"
             )
-
-
-def _encode(name: str, value: Any) -> bytes:
-    if isinstance(value, Normalization):
-        what = "a Normalization belongs to the optimizer, so that resume can compare it"
-        raise ConfigError(what, remedy="pass normalization= to fleet.distributed_optimizer")
-    try:
-        return codec.encode(value)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise ConfigError(
-            f"{name} cannot be saved: {error}",
-            where="save",
-            remedy="pass numbers, strings, bytes, arrays, or lists and dictionaries of them; for a "
-            "random generator, pass its bit_generator.state",
-        ) from error
-
-
-def _decode(name: str, raw: NDArray[Any] | None, file: str) -> Any:
-    try:
-        return codec.decode(b"" if raw is None else raw.tobytes())
-    except Exception as error:
-        raise CheckpointError(
-            f"{name} cannot be read: {error}", file=file, remedy="use an earlier checkpoint"
-        ) from error

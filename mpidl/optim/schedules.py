@@ -4,13 +4,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Annotated
+from dataclasses import dataclass, field
+from typing import Annotated, Any
 
 from msgspec import Meta
+from numpy.typing import NDArray
 
-from mpidl.optim.optimizer import RunState
+from mpidl.optim.optimizer import Arrays, RunState
 from mpidl.options import Fraction, NotNegative, Rate, Section, Share
+
+
+@dataclass
+class ReusableState(RunState):
+    """A state that a loop can still save or load after `load_state` has taken its entries."""
+
+    taken: Arrays = field(default_factory=dict, repr=False)
+
+    def take(self, name: str) -> NDArray[Any] | None:
+        if (array := super().take(name)) is not None:
+            self.taken[name] = array
+        return self.taken.get(name)
 
 
 class Schedule:
@@ -210,7 +223,7 @@ class Plateau(Schedule):
 
     def state(self) -> RunState:
         """Return the cumulative scale, the best value and the counters."""
-        state = RunState()
+        state = ReusableState()
         state.set_numbers(
             scale=self.scale, best=self._best, worse=self._worse, resting=self._resting
         )

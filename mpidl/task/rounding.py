@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import numpy as np
 from msgspec.structs import replace
 
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, Statistics
 from mpidl.task.spec import FieldSpec, InputSpec
 
 STD_TOLERANCE = 1e-9
@@ -42,6 +42,26 @@ def differs_only_by_rounding(field: FieldSpec, saved: FieldSpec, data_std: float
         if not np.isclose(getattr(field, key), values, MEAN_TOLERANCE, tolerance, True).all():
             return False
     return True
+
+
+def list_changed_fields(
+    statistics: Mapping[str, Statistics], saved: Mapping[str, Statistics]
+) -> list[str]:
+    """Return the fields of two manifests whose statistics differ by more than rounding."""
+
+    def describe(moments: Statistics, *, by_channel: bool) -> FieldSpec:
+        means = moments.channel_means if by_channel else (moments.mean,)
+        stds = moments.channel_stds if by_channel else (moments.std,)
+        return FieldSpec("", (), means, stds)
+
+    changed = []
+    for name in sorted(statistics.keys() & saved.keys()):
+        pair = statistics[name], saved[name]
+        by_channel = all(moments.channel_means for moments in pair)
+        now, before = (describe(moments, by_channel=by_channel) for moments in pair)
+        if pair[0].checksum != pair[1].checksum and not differs_only_by_rounding(now, before):
+            changed.append(name)
+    return changed
 
 
 def _per_channel(values: np.ndarray, channels: int) -> np.ndarray:

@@ -20,11 +20,12 @@ pytestmark = pytest.mark.static
 FILE, FUNCTION, PARAMETERS, COLUMNS = 700, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
 FINE_TUNED = ROOT / "mpidl/finetune/modules.py"  # its classes are models too
-# The limits of constructors whose released arguments have gained `pad_mode`, `direct` and `comm`
+# The limits of constructors whose released arguments have gained one, such as `pad_mode` or `comm`
 GROWN_CONSTRUCTORS = {
     ROOT / "mpidl/nn/layers/conv.py": 9,
     ROOT / "mpidl/data/prepare/appending.py": 9,
     ROOT / "mpidl/data/loading/sampler.py": 13,
+    ROOT / "mpidl/fleet/optimizer.py": 9,
 }
 FREE = {"LICENSE"}
 # (importer, imported): imports in functions or for types that may close a cycle

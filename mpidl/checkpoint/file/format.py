@@ -34,6 +34,7 @@ from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
 VERSION = 12  # `FEATURES` lists what each version adds
+LOOP_STATE_VERSION = 12  # also written for a loop's other networks, device arrays and schedules
 SPATIAL_VERSION = 11
 HAND_BUILT_VERSION = 10  # also written for hand-built models
 SHARED_FILES_VERSION = 6  # also written for files of frozen weights, and for custom loops
@@ -289,7 +290,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
-    12: VersionFeatures("0.12"),
+    LOOP_STATE_VERSION: VersionFeatures("0.12"),
     SPATIAL_VERSION: VersionFeatures(
         "0.11",
         ("data.ignore_rare_gaps", "data.spatial_axes", "data.use_groups"),

@@ -6,7 +6,7 @@ The shares do not depend on the number of ranks that wrote the file, or on their
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import groupby
@@ -164,12 +164,20 @@ def load_newest(
     verify_signature: SignatureCheck = nullcontext,
     *,
     streamed: bool = False,
+    complete: Callable[[Path, Snapshot], None] = lambda path, snapshot: None,
 ) -> tuple[Path, Snapshot]:
-    """Load the newest intact checkpoint; see `newest_intact`. Collective."""
+    """Load the newest intact checkpoint; see `newest_intact`. Collective.
+
+    Args:
+        complete: Called for each intact candidate, which is skipped on DamagedCheckpoint.
+    """
     paths = context.on_root(lambda: list_checkpoints(folder), f"looking into {folder}", list[Path])
-    load = partial(
-        load_snapshot, context=context, verify_signature=verify_signature, streamed=streamed
-    )
+
+    def load(path: Path) -> Snapshot:
+        snapshot = load_snapshot(path, context, verify_signature, streamed=streamed)
+        complete(path, snapshot)
+        return snapshot
+
     return newest_intact(folder, paths, load)
 
 

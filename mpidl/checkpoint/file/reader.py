@@ -125,12 +125,12 @@ def read_part(dataset: Any, part: PartChecksum, path: Path) -> NDArray[Any]:
 
 def read_step(path: Path) -> int:
     """Return the step stored in a checkpoint, or -1 if the file cannot be read."""
-    return meta.step if (meta := _try_read_meta(path)) else -1
+    return meta.step if (meta := try_read_meta(path)) else -1
 
 
 def read_parameter_names(path: Path) -> list[str]:
     """Return the names of the parameters in a checkpoint, or none if the file cannot be read."""
-    return list(meta.parameters) if (meta := _try_read_meta(path)) else []
+    return list(meta.parameters) if (meta := try_read_meta(path)) else []
 
 
 def read_best_score(folder: Path, score: Score | None = None) -> float | None:
@@ -140,7 +140,7 @@ def read_best_score(folder: Path, score: Score | None = None) -> float | None:
         folder: The checkpoint directory of a run.
         score: Computes the score from the loss and the metrics. If None, the stored score is used.
     """
-    meta = _try_read_meta(folder / BEST)
+    meta = try_read_meta(folder / BEST)
     if meta is None or score is None or not meta.metrics:
         return None if meta is None else meta.best_score
     return score(meta.metrics.get("loss", math.nan), meta.metrics)
@@ -148,14 +148,14 @@ def read_best_score(folder: Path, score: Score | None = None) -> float | None:
 
 def frozen_files(path: Path) -> list[Path]:
     """Return the files of frozen weights that a checkpoint needs, and their signatures."""
-    meta = _try_read_meta(path)
+    meta = try_read_meta(path)
     references = (meta.frozen_file, meta.external) if meta else ()
     sources = [frozen.find_frozen(path, item) for item in references if item and item.digest]
     return [file for file in (*sources, *map(signature_path, sources)) if file.is_file()]
 
 
 @retrying
-def _try_read_meta(path: Path) -> Meta | None:
+def try_read_meta(path: Path) -> Meta | None:
     """Return the metadata of a checkpoint, or None if it is missing, damaged or forbidden."""
     try:
         with open_checkpoint(path) as file:

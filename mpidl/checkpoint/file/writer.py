@@ -22,8 +22,9 @@ from mpidl.checkpoint.file.format import NAN_FILE, SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
 from mpidl.checkpoint.file.layout import PendingBlocks, add_metadata, lay_out, verify_parts
 from mpidl.checkpoint.restarts import note_saved
-from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
+from mpidl.checkpoint.retention import PENDING, checkpoint_path, retain, step_in_name
 from mpidl.checkpoint.snapshot.pieces import Dataset, Snapshot, select
+from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root, largest
 from mpidl.errors import CheckpointError, MpidlError, RunLockError, SecurityError, outage_code
@@ -167,8 +168,10 @@ def begin_writing(
             publish(unfinished, final)
             operation.sign(final)
             operation.record("checkpoint.saved", final)
-            if not is_frozen and path.name != NAN_FILE:
+            if not is_frozen and path.name != NAN_FILE and PENDING not in path.name:
                 note_saved(path, meta.step)
+                for listener in phases.loop_listeners:
+                    listener.on_save(path)
             finish()
 
     context.on_root(check, f"preparing to write into {path.parent}")

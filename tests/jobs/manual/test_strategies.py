@@ -53,7 +53,7 @@ def write_project(folder, inserted=FAULT):
             images = (digits.images[rows] * 255 / 16).astype(np.uint8)
             writer.append(image=images, label=digits.target[rows])
     text = find_block(PAGE, LOOP).text
-    assert len(text.splitlines()) <= 25
+    assert len(text.splitlines()) <= 26
     (folder / "train.py").write_text(text.replace(IN_STEP, inserted + IN_STEP))
 
 

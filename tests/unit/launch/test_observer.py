@@ -20,6 +20,7 @@ from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.meeting import meet
 from mpidl.launch.observer import ScriptObserver, begin_job
 from mpidl.report.facts import read_facts
+from mpidl.report.status import Watcher
 from tests.jobs.helpers import LIMIT
 from tests.support.raising import raises
 
@@ -89,6 +90,32 @@ def test_the_stack_gives_the_phase() -> None:
     sgd().step(lambda: (note(), layer(torch.ones(1)).backward()))
     note()
     assert seen == ["read", "update", "forward", "backward", "script"]
+
+
+@pytest.mark.parametrize("order", ["p", "pq", "f", "fp", "pt", "tp", "tf"])
+def test_the_steps_of_mpidls_optimizers_count_once(order, tmp_path, monkeypatch) -> None:
+    """The letters are two plain optimizers, a fleet optimizer and PyTorch's."""
+    monkeypatch.setattr("mpidl.comm.phases._step", 0)
+    model = mpidl.nn.Model([mpidl.nn.Dense(1)], (1,), mpidl.create_ops("numpy"))
+    first, second, inner = (mpidl.optim.Adam(model.parameters, model.ops) for _ in range(3))
+    mpidl.fleet.init()
+    wrapped = mpidl.fleet.distributed_optimizer(inner, model)
+    calls = {"p": lambda: first.step(0.5), "q": lambda: second.step(0.5), "t": sgd().step}
+    calls["f"] = lambda: wrapped.step(0.5, count=1)
+    observer = ScriptObserver(begin_job(tmp_path, {"name": "train.py"})[0], 0, 1)
+    try:
+        for letter in order * 5:
+            before = observer._progress()
+            calls[letter]()
+            assert observer._progress() != before
+        mpidl.save_model(tmp_path / "model.h5", model)
+        assert (observer.has_stepped, observer.step) == ((True, 5) if "t" in order else (False, 0))
+    finally:
+        observer.close("finished")
+        wrapped.close()
+    status = Watcher(tmp_path).look()
+    assert status.step == status.steps[-1]["step"] == status.ranks[0].last.step == 5
+    assert status.saved.endswith("model.h5, at step 5")
 
 
 def test_metrics_and_restarts_reach_the_report(tmp_path: Path) -> None:

@@ -1,0 +1,368 @@
+"""One network of a custom loop: its model, optimizer and strategy on this rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from mpidl.backend import Array
+from mpidl.checkpoint import Snapshot
+from mpidl.collectives import broadcast
+from mpidl.comm import mpi, objects, phases
+from mpidl.comm.resources import RunResources
+from mpidl.config.defaults import apply_defaults, has_default, recommend_defaults
+from mpidl.config.node_costs import find_node_costs
+from mpidl.config.sync import count_warmup_steps, has_relative_warmup
+from mpidl.data.loading.loader import batch_listeners
+from mpidl.errors import ConfigError, NumericsError
+from mpidl.fleet import ranks
+from mpidl.fleet.gradients import BackwardPasses, StepUnlessIdle
+from mpidl.fleet.safeguards import LoopSafeguards
+from mpidl.fleet.saving import STEPS, LoopCheckpoints, configure_loop, name_optimizer
+from mpidl.fleet.stopping import stops
+from mpidl.log import logger
+from mpidl.modeling.build import build_strategy, localize_batch_norm
+from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
+from mpidl.nn import WholeStorage
+from mpidl.optim import Optimizer, RunState, Stateful
+from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
+from mpidl.train.step.dynamic_parameters import DynamicParameters
+from mpidl.train.step.guard import LoopReplica, ReplicaGuard
+from mpidl.train.step.shared_state import SharedState
+
+
+def _check_clip_norm(clip_norm: float) -> None:
+    if not clip_norm >= 0:
+        what = f"clip_norm must be at least 0, got {clip_norm}"
+        raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
+
+
+@dataclass
+class LoopPosition:
+    """What a loop over `iterate_epochs` shares with the steps of its networks.
+
+    Attributes:
+        step: The step that the loop has yielded, or will yield next.
+        has_stepped: Whether any network has been updated in that step.
+        requests_save: Whether this rank finds a checkpoint due.
+        has_save_request: Whether any rank has done so, as summed with the gradients.
+    """
+
+    step: int = 0
+    has_stepped: bool = False
+    requests_save: bool = False
+    has_save_request: bool = False
+
+    @property
+    def reached(self) -> int:
+        """The number of finished steps."""
+        return self.step + self.has_stepped
+
+
+class StopScalars(StepScalars):
+    """The sums of a step with a stop request. Reading `stop` counts as a call of `should_stop`."""
+
+    def __getattribute__(self, name: str) -> object:
+        stops.is_announced |= name == "stop"
+        return super().__getattribute__(name)
+
+
+class LoopNetwork:
+    """Implements a `DistributedOptimizer`, which describes the arguments, for one model.
+
+    Attributes:
+        step: The step that seeds the next pass.
+        position: The position of the loop over `iterate_epochs` that it belongs to, if any.
+    """
+
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        describer: ModelDescriber,
+        epoch_steps: int,
+        micro_batches: int,
+        seed: int,
+        clip_norm: float,
+    ) -> None:
+        model = describer.model
+        model.ops._use_device()
+        self.defaults = ranks.chosen_defaults()
+        config = configure_loop(optimizer, ranks.chosen(), self.defaults)
+        self.settings = apply_defaults(config).sync
+        self.context = ranks.members()
+        localize_batch_norm(model, self.settings, self.context.size)
+        on_host = self.context.allgather_object(model.ops.name == "numpy", bool)
+        run = RunInfo(
+            ranks=self.context.size,
+            epoch_steps=epoch_steps,
+            micro_batches=micro_batches,
+            seed=seed,
+            optimizer=type(optimizer).__name__,
+            per_tensor=optimizer.per_tensor,
+            sparse_updates=optimizer.is_sparse(optimizer.options),
+            needs_collective=model.needs_collective,
+            host_memory=all(on_host),
+            mixed=len(set(on_host)) > 1,
+        )
+        with self.context.fail_together("setting up the strategy"):
+            self.settings.chosen.check(self.settings.options, run)
+            check_normalization(describer.normalization, model)
+            _check_clip_norm(clip_norm)
+        self.model = model
+        self.optimizer = optimizer
+        self._describer = describer
+        self.position: LoopPosition | None = None
+        self._served_steps = 0
+        model.parameters.initialize_if_untouched(seed)
+        values = model.parameters.values.copy()  # the strategy may move the parameters
+        self._resources = RunResources()
+        self.strategy = self._build_strategy(run)
+        if self.strategy.shard is not model.parameters:
+            optimizer.bind(self.strategy.shard)
+        self.passes = BackwardPasses(model, self.strategy, micro_batches)
+        self._dynamic = DynamicParameters(self.strategy, optimizer, extra=False)
+        self._finish = StepUnlessIdle(self.passes, optimizer, self._dynamic, clip_norm)
+        self._guard = ReplicaGuard(LoopReplica(model, self.strategy, self._dynamic))
+        with self._resources.collect():
+            self._shared = SharedState(model, self.context, seed, self.strategy)
+        self.begin(0)
+        for array in (values, model.parameters.state):
+            broadcast(array, comm=self.strategy.group, name="parameters")
+        self.strategy.load_values(values)
+        self.strategy.start()
+        self.safeguards = LoopSafeguards(self.strategy, self.settings.strategy)
+        self.safeguards.record_weights()
+
+    def _build_strategy(self, run: RunInfo) -> AnyStrategy:
+        settings = self.settings
+        self._derives_warmup = self.defaults is not None and has_relative_warmup(settings)
+        self._lacks_length = self._derives_warmup and self.context.is_root and run.ranks > 1
+        if self._derives_warmup:  # until `set_length`
+            settings = replace(settings, warmup_steps=0)
+        with self._resources.collect():
+            strategy = build_strategy(settings, self.model.parameters, self.context, run)
+        if isinstance(strategy, AsynchronousStrategy):
+            strategy._uses_up_skipped_steps = has_default(self.defaults, "used_up_skips")
+        return strategy
+
+    def log_advice(self) -> None:
+        """Log the notes that `mpidl train` has for these settings."""
+        notes = list(find_node_costs(self.strategy, by_node=self.settings.by_node))
+        config = configure_loop(self.optimizer, self.settings, self.defaults)
+        notes += recommend_defaults(config, self.context.size, "in fleet.init")
+        for text in notes if self.context.is_root else ():
+            logger.notice(text)
+
+    def set_length(self, total_steps: int) -> None:
+        """Give the recipe of `defaults` its warmup, which is a fraction of the loop."""
+        if self._derives_warmup:
+            self._lacks_length = False
+            name = name_optimizer(self.optimizer)
+            steps = count_warmup_steps(self.settings, 1, max(total_steps, 1), name)
+            self.strategy._set_warmup_steps(steps)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.strategy.group.is_freed
+
+    def close(self) -> None:
+        """Give the synchronized model its own buffers, and free the rest. Collective."""
+        parameters = self.model.parameters
+        if not parameters.on_demand:  # the strategy may have sharded or shared the buffers
+            length = parameters.length + parameters.spare.size
+            message = parameters.ops.xp.zeros(length, parameters.dtype)
+            parameters.use(WholeStorage(self.strategy.values().copy(), message))
+        self.free()
+
+    def free(self) -> None:
+        self.model.runtime.reduce = None
+        self.model.runtime._unset_key()
+        self._resources.free()
+
+    def require_open(self) -> None:
+        mpi.require_running()
+        self.model.ops._use_device()
+        if self.is_closed:
+            raise ConfigError(
+                "the optimizer is closed", where="mpidl.fleet", remedy="create a new optimizer"
+            )
+
+    def require_synchronous(self, what: str) -> None:
+        self.require_open()
+        if stops.apart:
+            raise ConfigError(
+                f"{what} needs all ranks and cannot be called while they train asynchronously",
+                where="mpidl.fleet",
+                remedy="call it after the loop over iterate_steps or over an epoch; to save more "
+                "often, give iterate_epochs a folder",
+            )
+
+    def begin(self, step: int) -> None:
+        """Reseed random layers such as dropout for the next micro-batch of `step`."""
+        self.step = step
+        self._shared.begin(step, self.passes.done, self.passes.count)
+
+    def update(self, local: StepScalars, lr: float) -> StepScalars:
+        """Take a step; see `DistributedOptimizer.step`."""
+        if "checkpoints" in vars(self):  # created by `resume`
+            self.checkpoints.lock.before_step()
+        self.safeguards.before_step(lr)
+        self.passes.finish(local.count)
+        if not self.step and self.context.is_root:
+            self._warn_if_count_missing()
+        if self._lacks_length:
+            self._lacks_length = False
+            logger.notice(
+                "the recipe of defaults has no warmup, because only iterate_epochs gives it the "
+                "loop's length: pass warmup_steps to fleet.init, about "
+                f"{self.settings._recipe_warmup:.0%} of all steps"
+            )
+        position = self.position
+        local.stop = float(stops.requested)
+        local.due = float(position is not None and position.requests_save)
+        with phases.inner_updates:
+            sums = self._finish.run(local, lr)
+        if position is not None:
+            position.has_stepped = True
+            position.has_save_request |= bool(sums.due)
+        self._dynamic.end_step()
+        self.safeguards.sample_weights()
+        if isinstance(self.strategy, SynchronousStrategy):
+            stops.record(sums.stop)
+        self.begin(self.step + 1)
+        phases.note_step(self.optimizer, lr, None if position is None else position.reached)
+        return StopScalars(**vars(sums)) if sums.stop and position is not None else sums
+
+    def _warn_if_count_missing(self) -> None:
+        """Warn if optimizer moments were loaded without the matching step count."""
+        optimizer = self.optimizer
+        fresh = optimizer.count or not any(optimizer.decay_rates)
+        if not fresh and any(
+            bool(self.model.ops.xp.any(moment)) for moment in optimizer.state.values()
+        ):
+            logger.notice(
+                "the optimizer has nonzero moments but a step count of 0, so its bias correction "
+                "is wrong: set optimizer.optimizer.count, or use its save and resume"
+            )
+
+    def claim_steps(
+        self, budget: int, must_cancel: Callable[[], bool] = bool
+    ) -> Generator[int, None, None]:
+        """Yield this rank's part of the numbers below `budget`, or serve. Collective."""
+        strategy = self.strategy
+        assert isinstance(strategy, AsynchronousStrategy)
+        safeguards = self.safeguards
+        safeguards.check_weights()
+        safeguards.share()
+        if self.context.rank >= strategy.workers:
+            stops.defer_signals()  # a server never reaches `should_stop` in the loop's body
+        strategy._must_cancel = must_cancel
+        strategy.begin_epoch(budget)
+        self._serve(strategy)
+        stops.apart = True
+        if strategy.workers < self.context.size:
+            batch_listeners.add(safeguards.check_sampler)
+        try:
+            while (ticket := strategy.next_step()) is not None:
+                safeguards.sample_weights()
+                yield ticket
+                safeguards.check_weights()
+        finally:
+            stops.apart = False
+            safeguards.check_weights()  # after a `break`
+            batch_listeners.discard(safeguards.check_sampler)
+            strategy.end_epoch()
+            strategy._must_cancel = bool
+            safeguards.record_weights()
+
+    def _serve(self, strategy: AsynchronousStrategy) -> None:
+        first = self._served_steps if self.position is None else self.position.step
+
+        def report(gradients: int) -> None:
+            self._served_steps = first + gradients // strategy.workers
+            phases.note_step(None, None, self._served_steps)
+
+        strategy._on_served_gradient = report
+        try:
+            with phases.inner_updates:
+                strategy.serve()
+        finally:
+            strategy._on_served_gradient = None
+
+    def synchronize(self) -> None:
+        """Make the parameters identical on all ranks, and pass on stop requests. Collective."""
+        self.require_open()
+        if isinstance(self.strategy, AsynchronousStrategy):
+            self.safeguards.check_weights()
+        with self._resources.collect():
+            self._shared.synchronize()
+        sums = self.strategy.synchronize()
+        self.safeguards.record_weights()
+        asked = sums.stop
+        if isinstance(self.strategy, AsynchronousStrategy):
+            self.safeguards.share()
+            asked = objects.largest(self.context.comm, stops.requested)
+        stops.agreed |= bool(asked)
+
+    # --- checkpoints ---
+    @cached_property
+    def checkpoints(self) -> LoopCheckpoints:
+        stateful: dict[str, Stateful] = {"statistics": self._shared, "dynamic": self._dynamic}
+        return LoopCheckpoints(
+            self._describer, self.optimizer, self.strategy, stateful, self.settings
+        )
+
+    @property
+    def replicas_differ(self) -> bool:
+        """Whether `synchronize` changes state that a save must restore afterwards."""
+        has_replicas = (
+            isinstance(self.strategy, SynchronousStrategy) and self.strategy.replicas_differ
+        )
+        return has_replicas or self._shared.replicas_differ
+
+    def write(
+        self,
+        path: Path,
+        step: int,
+        state: RunState,
+        finish: Callable[[], None] = lambda: None,
+        *,
+        is_extended: bool = False,
+    ) -> None:
+        """Write the synchronized network; see `LoopCheckpoints.write`. Collective."""
+        state.set_numbers(own=True, **{STEPS: self.step})
+        with self._using_one_replica(step):
+            state = self._shared.complete(state)
+            self.checkpoints.write(path, step, state, finish, is_extended=is_extended)
+
+    @contextmanager
+    def _using_one_replica(self, step: int) -> Iterator[None]:
+        """Compare the replicas. If they differ, all ranks have rank 0's within the block."""
+        arrays: list[Array] = []
+        try:
+            self._guard.check(step, synchronized=True)
+        except NumericsError as error:
+            if self.context.is_root:
+                logger.warning(f"the replicas differ, and only rank 0's is saved: {error}")
+            arrays = [self.model.parameters.values, self.model.parameters.state]
+        originals = [array.copy() for array in arrays]
+        try:
+            for array in arrays:  # each rank writes a part of it
+                broadcast(array, comm=self.strategy.group, name="parameters")
+            yield
+        finally:
+            for array, original in zip(arrays, originals, strict=True):
+                array[...] = original
+
+    def restore(self, path: Path, snapshot: Snapshot) -> RunState:
+        """Load the network, and return the rest of the run state. Collective."""
+        state, steps = self.checkpoints.restore(path, snapshot)
+        self.begin(steps)
+        self._served_steps = snapshot.meta.step
+        self.safeguards.record_weights()
+        return state

@@ -1,0 +1,353 @@
+"""The state of a custom loop: its networks, its position and the program's values."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from mpidl.checkpoint import DamagedCheckpoint, Snapshot, companions, load_snapshot, loops
+from mpidl.checkpoint.snapshot.run_arrays import log_dropped
+from mpidl.comm import codec, objects, phases
+from mpidl.config.defaults import NEWEST, has_default
+from mpidl.data.admission import DataAccess
+from mpidl.errors import CheckpointError
+from mpidl.files.outages import retrying
+from mpidl.fleet.network import LoopNetwork, LoopPosition
+from mpidl.fleet.saving import LOOP, LOOP_VALUES, SUFFIX, VALUES, Resumed
+from mpidl.fleet.values import (
+    LoopSamples,
+    LoopValues,
+    StoredLoop,
+    ValueCodec,
+    Values,
+    pack_loop_values,
+    read_root_values,
+)
+from mpidl.log import logger, route_messages
+from mpidl.optim import RunState
+from mpidl.task.rounding import list_changed_fields
+
+ORDER = "mpidl_order"  # `LoopSamples.order` among the values that a loop saves by itself
+USE_OTHERS = 'pass others={"NAME": its_optimizer} to fleet.distributed_optimizer'
+
+
+class StrayOptimizerWatch(phases.LoopListener):
+    """Notices the steps of optimizers that a loop does not save. It keeps no optimizer alive."""
+
+    def __init__(self, networks: list[LoopNetwork]) -> None:
+        self._known = {id(network.optimizer) for network in networks}
+        self.has_seen = False
+
+    def on_step(self, optimizer: object, lr: object, number: int | None) -> None:
+        self.has_seen |= optimizer is not None and id(optimizer) not in self._known
+
+
+class LoopState:
+    """Synchronizes, saves and restores everything that a loop has. Its methods are collective.
+
+    Attributes:
+        first: The network of the optimizer that runs the loop.
+        others: Further networks, by name.
+        current: The values of the loop that runs, has run last, or comes next.
+    """
+
+    def __init__(self, first: LoopNetwork, others: Mapping[str, LoopNetwork]) -> None:
+        self.first = first
+        self.others = dict(others)
+        self.networks = [first, *others.values()]
+        self.context = first.context
+        self.current = LoopValues()
+        self._by_folder: dict[str, LoopValues] = {}
+        self._running: LoopValues | None = None
+        self._loaded: tuple[StoredLoop | None, Values] = None, {}  # by the latest `resume`
+        self._watch = StrayOptimizerWatch(self.networks)
+        self._warnings: set[str] = set()
+
+    def synchronize(self) -> None:
+        """Make each network identical on all ranks. A closed one already is."""
+        self.first.synchronize()
+        for network in self.others.values():
+            if not network.is_closed:
+                network.synchronize()
+
+    def _warn(self, what: str, remedy: str) -> None:
+        if self.context.is_root and what not in self._warnings:
+            self._warnings.add(what)
+            logger.warning(f"{what}\n  what to do: {remedy}")
+
+    def _identify(self, folder: Path) -> str:
+        """Return the same text for each spelling of a folder, on all ranks."""
+        return self.context.bcast_object(ascii(os.path.realpath(folder)), str)
+
+    def _select(self, folder: Path | None) -> LoopValues:
+        """Make the values of a folder's next loop current. No other loop's values carry over."""
+        key = "" if folder is None else self._identify(folder)
+        known = self._by_folder.get(key)
+        if known is not None and known.source is not None and not known.has_begun:
+            self.current = known
+        elif self.current.samples is not None:
+            self.current = LoopValues()
+        return self.current
+
+    # --- a loop over `iterate_epochs` ---
+    @contextmanager
+    def running(self, folder: Path | None, position: LoopPosition) -> Iterator[LoopValues]:
+        """Attach the networks to a loop, and yield its values."""
+        record = self._running = self._select(folder)
+        record.has_begun = True
+        for network in self.networks:
+            network.position = position
+        if folder is not None:
+            self._by_folder[self._identify(folder)] = record
+            phases.loop_listeners.append(self._watch)
+        try:
+            yield record
+        finally:
+            if folder is not None:
+                phases.loop_listeners.remove(self._watch)
+            if self._running is record:  # a loop that was left may be closed after the next began
+                self._running = None
+                for network in self.networks:
+                    network.position = None
+
+    def begin_loop(self, record: LoopValues, samples: LoopSamples, resumed: Resumed | None) -> None:
+        """Compare a loop with the checkpoint that it has just loaded, and restore its values."""
+        if resumed is not None:
+            stored, values = self._loaded
+            if stored is not None:
+                self._check_order(stored, samples, resumed.path)
+                self._check_statistics(stored.samples, samples, resumed.path)
+            if record.source != resumed.path:  # otherwise the program may have edited them
+                record.values.update(values | resumed.values)  # a subclass may have added some
+                record.values.pop(ORDER, None)
+        self._loaded = None, {}
+        record.samples = samples
+        record.record_inherited(self.first.model.ops)
+
+    def _check_order(self, stored: StoredLoop, samples: LoopSamples, file: Path) -> None:
+        remedy = (
+            "restore that value; or keep only the weights and the optimizer: call "
+            "optimizer.resume(FILE), and give iterate_epochs another folder"
+        )
+        for name, value in samples.order.items():
+            if (saved := stored.samples.order.get(name)) != value:
+                what = f"the loop was saved with {name}={saved}, but now has {value}, so its steps"
+                if not stored.is_manual:
+                    what += " would mean other samples"
+                    raise CheckpointError(what, file=file, remedy=remedy, agreed=True)
+                self._warn(f"{file}: {what} mean other samples", remedy)
+
+    def _check_statistics(self, saved: LoopSamples, samples: LoopSamples, file: Path) -> None:
+        changed = list_changed_fields(samples.statistics, saved.statistics)
+        if changed and samples.sampled == saved.sampled:
+            self._warn(
+                f"the dataset has changed since {file} was saved: the mean or the standard "
+                f"deviation of {', '.join(map(repr, changed))} differs. The loop keeps the "
+                "weights that it has learned from the old samples",
+                "to train from the start, give iterate_epochs another folder",
+            )
+
+    # --- saving ---
+    def save(
+        self,
+        target: Path,
+        step: int | None,
+        keep: int,
+        keywords: Values | None,
+        synchronize: Callable[[], None],
+    ) -> Path:
+        """Write a checkpoint of all networks; see `DistributedOptimizer.save`.
+
+        Args:
+            keywords: The values of a program's call; None if the loop saves by itself.
+            synchronize: The optimizer's method, which a subclass may extend.
+        """
+        for network in self.networks:
+            network.require_synchronous("save")
+        if (position := self.first.position) is not None:
+            position.requests_save = False
+            position.has_save_request = False
+            if step is None and self.others:  # the first network may not train in every step
+                step = position.reached
+        step = self.context.bcast_object(self.first.step if step is None else step, int)
+        encoder = ValueCodec(self.first.model.ops)
+        extra = self._pack(target, keywords, encoder)
+        states = {network: network.checkpoints.state() for network in self.networks}
+        diverged = [network for network in self.networks if network.replicas_differ]
+        synchronize()
+        path = self.first.checkpoints.prepare(target, step)
+        token = self.context.bcast_object(os.urandom(8).hex(), str)
+        is_new = self.context.on_root(retrying(lambda: not path.exists()), f"finding {path}", bool)
+        for name, network in self.others.items():
+            self.context.on_root(partial(companions.prepare_companion, path, name), "saving")
+            mark = RunState({f"{name}.{token}": np.ones(1)})
+            extra.add(companions.COMPANIONS, mark)
+            states[network].add(companions.COMPANION_OF, mark)
+            network.write(companions.companion_path(path, name, token), step, states[network])
+
+        def finish() -> None:
+            is_series = target.suffix != SUFFIX
+            for name in self.others:
+                kept = keep if is_series else 0
+                companions.publish_companion(path, name, token, kept, is_new=is_new)
+            if is_series:
+                loops.prune_loop_folder(path, step, keep)
+
+        state = states[self.first]
+        state = RunState(state.shared | extra.shared, state.own | extra.own)
+        is_extended = objects.largest(self.context.comm, encoder.has_converted or bool(self.others))
+        self.first.write(path, step, state, finish, is_extended=bool(is_extended))
+        for network in diverged:
+            network.checkpoints.load_state(states[network])
+        return path
+
+    def _pack(self, target: Path, keywords: Values | None, encoder: ValueCodec) -> RunState:
+        """Return the sections with the values. `VALUES` has only what `Resumed.values` returns."""
+        record = self._by_folder.get(self._identify(target))
+        is_manual = keywords is not None
+        if keywords is None:
+            record = self.current
+            assert record.samples is not None
+            keywords = {**record.values, ORDER: record.samples.order}
+        with self.context.fail_together("saving the values of the loop"):
+            encoded = encoder.encode_all(keywords)
+        state = RunState()
+        section, digests = pack_loop_values(encoded, self.context)
+        state.add(VALUES, section)
+        if record is None or record.samples is None:
+            return state
+        if is_manual:
+            rest = {name: value for name, value in record.values.items() if name not in keywords}
+            encoded |= encoder.encode_all(rest, lambda error: self._warn(error.what, error.remedy))
+            section, digests = pack_loop_values(encoded, self.context)
+            state.add(LOOP_VALUES, section)
+        root_names = record.find_root_names(digests, self.context)
+        stored = self.context.bcast_object(
+            codec.pack(StoredLoop(record.samples, is_manual, root_names)), bytes
+        )
+        state.shared[LOOP] = np.frombuffer(stored, np.uint8)
+        if objects.largest(self.context.comm, self._watch.has_seen):
+            self._warn(
+                "another optimizer has stepped within the loop, but the loop neither saves nor "
+                "synchronizes its model, so a restart would reset it",
+                f"wrap it first, and for the loop's own optimizer, {USE_OTHERS}",
+            )
+        return state
+
+    # --- resuming ---
+    def resume(self, source: Path) -> Resumed | None:
+        """Load all networks from one save; see `DistributedOptimizer.resume`."""
+        for network in self.networks:
+            network.require_synchronous("resume")
+        key = self._identify(source)
+        is_running = self._running is not None and self._by_folder.get(key) is self._running
+        is_next_loop = not is_running and source.suffix != SUFFIX
+        parts: dict[str, tuple[Path, Snapshot]] = {}
+        loaded = self.first.checkpoints.load(source, partial(self._load_others, parts))
+        if loaded is None:
+            if is_next_loop:
+                self._select(source)
+            return None
+        path, snapshot = loaded
+        self._compare_names(path, snapshot, will_save=is_running)
+        state = self.first.restore(path, snapshot)
+        for name, part in parts.items():
+            self.others[name].restore(*part)
+        for listener in phases.loop_listeners:
+            listener.on_resume(self.first.step)
+        decoder = ValueCodec(self.first.model.ops)
+        sections = {name: state.take_section(name) for name in (VALUES, LOOP_VALUES)}
+        resumed = Resumed(snapshot.meta.step, decoder.decode_all(sections[VALUES], path), path)
+        stored = _read_stored_loop(state, resumed)
+        name = LOOP_VALUES if stored is not None and stored.is_manual else VALUES
+        per_rank = self._restore_root_values(snapshot, stored, name, sections[name])
+        if is_running or (is_next_loop and stored is not None):
+            values = decoder.decode_all(sections[name], path)
+            values.pop(ORDER, None)
+            if is_running:
+                self._loaded = stored, values
+            elif stored is not None:
+                record = self._by_folder[key] = self._select(source)
+                record.values.update(values)
+                record.samples = stored.samples
+                record.source = path
+            self._by_folder[key].per_rank = per_rank
+            self._by_folder[key].record_inherited(self.first.model.ops)
+        return resumed
+
+    def _load_others(
+        self, parts: dict[str, tuple[Path, Snapshot]], first: Path, snapshot: Snapshot
+    ) -> None:
+        """Read the companions of a checkpoint into `parts`, or raise DamagedCheckpoint."""
+        parts.clear()
+        for name, token in companions.read_tokens(snapshot.meta).items():
+            if name not in self.others:
+                continue
+            find = partial(companions.find_companion, first, name, token)
+            if file := self.context.on_root(find, f"looking into {first.parent}", str):
+                part = load_snapshot(Path(file), self.context, DataAccess.of_site().file)
+                if companions.read_tokens(part.meta, companions.COMPANION_OF) == {name: token}:
+                    parts[name] = Path(file), part
+                    continue
+            raise DamagedCheckpoint(
+                f"{companions.companion_path(first, name)} is missing, or is from another save",
+                file=first,
+                remedy="copy and rename the files of all networks together",
+                agreed=True,
+            )
+
+    def _compare_names(self, path: Path, snapshot: Snapshot, *, will_save: bool) -> None:
+        saved = companions.read_tokens(snapshot.meta).keys()
+        for name in sorted(self.others.keys() - saved):
+            self._warn(
+                f"{path} has no network {name!r}, which therefore keeps its present weights",
+                "unless you intend this, check the names in others=, or use another folder",
+            )
+        for name in sorted(saved - self.others.keys()) if will_save else ():
+            what = f"{path} was saved with the network {name!r}, which this loop does not restore"
+            self._warn(what, USE_OTHERS.replace("NAME", name))
+
+    def _restore_root_values(
+        self, snapshot: Snapshot, stored: StoredLoop | None, prefix: str, section: RunState
+    ) -> list[str]:
+        """On another rank count, add rank 0's values to `section`. Return the per-rank names."""
+        meta = snapshot.meta
+        shapes = {
+            name.removeprefix(f"{prefix}."): arrays.shapes
+            for name, arrays in meta.own.items()
+            if name.startswith(f"{prefix}.")
+        }
+        per_rank = list(shapes)
+        if stored is not None:  # 0.11.0 has stored no `root_names`
+            per_rank = [n for n in shapes if any(shapes[n][1:]) and n not in stored.root_names]
+        if meta.ranks == self.context.size:
+            return per_rank
+        why = f"each of {meta.ranks} ranks had its own, now there are {self.context.size}"
+        kept = [name for name in shapes if name not in per_rank]
+        if stored is not None and has_default(self.first.defaults, "first_rank_values"):
+            kept = list(shapes)
+            if per_rank and self.context.is_root:
+                logger.notice(f"only rank 0 gets its {', '.join(map(repr, per_rank))} back ({why})")
+        elif stored is not None and per_rank:
+            self._warn(
+                f"the loop loses its {', '.join(map(repr, per_rank))} ({why})",
+                f'with fleet.init(..., defaults="{NEWEST}"), rank 0 keeps its values',
+            )
+        else:
+            with route_messages(logger.notice if self.context.is_root else None):
+                log_dropped([f"{prefix}.{name}" for name in per_rank], why)
+        section.own |= read_root_values(snapshot, prefix, kept, self.context).own
+        return per_rank
+
+
+def _read_stored_loop(state: RunState, resumed: Resumed) -> StoredLoop | None:
+    if (raw := state.take(LOOP)) is not None:
+        stored: StoredLoop = codec.unpack(raw.tobytes(), StoredLoop)
+        return stored
+    order = resumed.values.get(ORDER)  # all that 0.11.0 has stored
+    return StoredLoop(LoopSamples(order)) if isinstance(order, dict) else None
