@@ -62,6 +62,7 @@ TARGETS = [
         "sync/synchronous/local_sgd inference/jobs/counter",
         "sync inference/jobs/test_counter.py inference/jobs/test_shares.py",
     ),
+    _group("fleet", "fleet"),
     _group("data/staging", "data/staging"),
     _group(
         "distributed/paddle/calls distributed/paddle/spelling distributed/paddle/tasks",

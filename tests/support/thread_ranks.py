@@ -5,6 +5,7 @@ communicator buffers no message, and copies one at any time between its match an
 `thread_nodes.py` adds what strategies need.
 """
 
+import operator
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial, reduce
@@ -72,12 +73,12 @@ class ThreadComm:
         self.sent = []
         self.job = job
         self.world = world  # its members, as ranks of the job
-        self._rank = rank
+        self.rank = rank
         self._name = name
         self._count = 0
 
     def Get_rank(self):
-        return self._rank
+        return self.rank
 
     def Get_size(self):
         return len(self.world)
@@ -85,16 +86,22 @@ class ThreadComm:
     def _exchange(self, call, value=None):
         self._count += 1
         values = self.job.rounds[self._name, self._count, call]
-        values[self._rank] = value
+        values[self.rank] = value
         self.job.wait(lambda: len(values) == len(self.world))
         return [values[rank] for rank in sorted(values)]
 
     def allgather(self, value):
         return self._exchange("allgather", value)
 
-    def Split(self, color, key):
-        own = self.world[self._rank]
-        choices = sorted(self._exchange("Split", (key, self._rank, own, color)))
+    def bcast(self, value):
+        return self._exchange("bcast", value)[0]
+
+    def allreduce(self, value):
+        return reduce(operator.add, self._exchange("allreduce", value))
+
+    def Split(self, color, key=0):
+        own = self.world[self.rank]
+        choices = sorted(self._exchange("Split", (key, self.rank, own, color)))
         world = [rank for *_, rank, other in choices if other == color]
         part = ThreadComm(self.job, world.index(own), world, (*self._name, self._count, color))
         part.sent = self.sent
@@ -102,10 +109,10 @@ class ThreadComm:
         return part
 
     def Split_type(self, kind, key):
-        return self.Split(self.job.nodes[self.world[self._rank]], key)
+        return self.Split(self.job.nodes[self.world[self.rank]], key)
 
     def Clone(self):
-        return self.Split(0, self._rank)
+        return self.Split(0, self.rank)
 
     def Free(self):
         self.job.communicators.discard(self)
@@ -118,7 +125,7 @@ class ThreadComm:
 
     def Bcast(self, array, root=0):
         value = self._exchange(("Bcast", root), array.copy())[root]
-        if self._rank != root:
+        if self.rank != root:
             array[...] = value
 
     def Allgather(self, local, whole):
@@ -161,10 +168,10 @@ class ThreadComm:
 
     def Isend(self, buffer, dest, tag=0, *, method="Isend"):
         self.sent.append((method, len(buffer)))
-        return self._post("send", buffer, self._rank, dest, tag)
+        return self._post("send", buffer, self.rank, dest, tag)
 
     def Irecv(self, buffer, source, tag=0):
-        return self._post("receive", buffer, source, self._rank, tag)
+        return self._post("receive", buffer, source, self.rank, tag)
 
     def Send(self, buffer, dest, tag=0):
         self.Isend(buffer, dest, tag, method="Send").Wait()
@@ -182,7 +189,7 @@ class ThreadComm:
 
     def _list_arrived(self, source, tag):
         sources = range(len(self.world)) if source == mpi.load().ANY_SOURCE else [source]
-        queues = {rank: self.job.unmatched[self._name, rank, self._rank, tag] for rank in sources}
+        queues = {rank: self.job.unmatched[self._name, rank, self.rank, tag] for rank in sources}
         return [(rank, q[0]["send"]) for rank, q in queues.items() if q and "send" in q[0]]
 
     def Probe(self, source, tag, status):

@@ -19,7 +19,7 @@ from tests.support.strategies.devices import fresh_gpus
 from tests.support.strategies.fine_tuning import FineTuning, X, Y, at_event, write_samples
 from tests.support.strategies.stops import restart  # noqa: F401
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]  # the core has them on thread ranks
 
 
 @pytest.fixture(autouse=True)
@@ -34,8 +34,8 @@ def _in_shared_folder(context, tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def read_log(context, capsys):
-    return lambda: "".join(context.allgather_object(capsys.readouterr().err, str))
+def read_log(capsys):
+    return lambda: "".join(mpidl.init().allgather_object(capsys.readouterr().err, str))
 
 
 @contextmanager

@@ -21,15 +21,15 @@ from tests.support.thread_nodes import on_nodes
 TABLES = {"users": (7, 2), "items": (5, 3)}
 
 
-def build_parameters(length, rank=0, has_tables=False):
+def build_parameters(length, rank=0, has_tables=False, backend="numpy"):
     """Return float64 parameters whose initial values depend on the rank."""
     specs = [ParameterSpec("traced", (length,))]
     if has_tables:
         specs += [ParameterSpec(name, shape) for name, shape in TABLES.items()]
         specs.insert(2, ParameterSpec("between", (3,)))
-    parameters = FlatParameters(specs, mpidl.create_ops("numpy"), np.float64)
+    parameters = FlatParameters(specs, mpidl.create_ops(backend), np.float64)
     parameters.untouched = False
-    parameters.values[...] = np.arange(parameters.length) % 5 + rank + 1
+    parameters.values[...] = parameters.ops.to_device(np.arange(parameters.length) % 5 + rank + 1.0)
     if has_tables:
         slots = {name: parameters.slots[name] for name in TABLES}
         parameters.tables = SparseTables(slots, parameters.length)

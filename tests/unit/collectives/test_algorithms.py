@@ -61,6 +61,7 @@ def test_short_plans_are_kept_and_long_ones_are_not() -> None:
     assert cache(ring, 100) is not plan, "the cache is bounded"
 
 
+@pytest.mark.core("200")
 @pytest.mark.ci
 @pytest.mark.parametrize("size", [34, 200, 700])
 def test_the_ring_of_many_ranks_is_kept_in_bounded_memory(size, monkeypatch) -> None:

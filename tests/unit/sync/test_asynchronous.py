@@ -7,6 +7,8 @@ import pytest
 from numpy.testing import assert_allclose
 
 from mpidl import optim
+from mpidl.comm import phases
+from mpidl.compat.differences import Difference
 from mpidl.errors import ConfigError
 from mpidl.nn.rows import TableRows
 from mpidl.sync import StepScalars, mean_and_largest
@@ -15,6 +17,7 @@ from mpidl.sync.asynchronous.corrections import UpdateCorrections
 from mpidl.sync.asynchronous.gossip import AsyncGossip
 from mpidl.sync.asynchronous.rounds import StepRound, steps_until_multiple
 from tests.support.raising import raises
+from tests.support.strategies.devices import fresh_gpus
 from tests.support.strategies.traced import TracedRun, build_parameters, start_strategy
 from tests.support.thread_nodes import on_nodes
 
@@ -399,6 +402,72 @@ def test_each_update_takes_the_corrected_learning_rate(name, monkeypatch):
     monkeypatch.setattr(UpdateCorrections, "rate_factor", lambda *arguments: 1.5)
     run = TracedRun(name, (0, 0, 0), lengths=(2,))
     assert_allclose(run.synchronized[0, 0][: run.length], 1.5)
+
+
+@pytest.mark.parametrize("name", [*NAMES, "sparse"])
+def test_the_copies_on_gpus_follow_the_shared_weights(name):
+    def train(context):
+        parameters = build_parameters(16, context.rank, backend="cupy")
+        ops, choice = (
+            parameters.ops,
+            ("hogwild", {"sparse": True}) if name == "sparse" else (name, {}),
+        )
+        strategy = start_strategy(*choice, parameters, context, momentum=0)
+        for epoch in range(2):
+            strategy.begin_epoch(4)
+            strategy.serve()
+            context.comm.job.sleep(0.01 * context.rank)
+            for ticket in iter(strategy.next_step, None):
+                index = 4 * epoch + ticket
+                change = ops.to_host(parameters.values) - initial
+                assert_allclose(change[: max(index - 1, 4 * epoch)], 1)
+                context.comm.job.sleep(0.02)
+                parameters.gradients[...] = ops.to_device(-np.eye(len(initial))[index])
+                strategy.apply_gradients(2, strategy.optimizer.step)
+            strategy.end_epoch()
+            strategy.synchronize()
+        assert_allclose(ops.to_host(parameters.values), initial + (np.arange(len(initial)) < 8))
+
+    initial = build_parameters(16).values
+    with fresh_gpus("devices=1"), pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MPIDL_NCCL", "0")
+        patch.setenv("MPIDL_GPU_AWARE", "0")
+        on_nodes((0,) * (2 + (name in SERVERS)), train, latency=0)
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_a_server_reports_the_steps_that_it_serves(name, monkeypatch):
+    entered = []
+    monkeypatch.setattr(phases, "current", lambda: ("reduce", 10))
+    monkeypatch.setattr(phases, "enter", lambda *phase: entered.append(phase))
+    TracedRun(name, (0, 0, 0), lengths=(4,), delays=(0.02, 0.03), latency=0)
+    assert entered[-2:] == [("update", 13), ("reduce",)]
+    assert name != "parameter_server" or entered[::2] == [("update", 10 + n // 2) for n in range(8)]
+
+
+@pytest.mark.parametrize("is_legacy", [False, True])
+@pytest.mark.parametrize("name", SERVERS)
+def test_a_run_keeps_its_choice_of_corrections_and_is_warned_once(name, is_legacy, monkeypatch):
+    def train(context):
+        for momentum in (0, 0.5):
+            strategy = start_strategy(name, {}, build_parameters(4), context, momentum=momentum)
+            state = strategy.state()
+            if is_legacy:
+                state.set_numbers(legacy_updates=1)
+            strategy.load_state(state)
+            assert ("legacy_updates" in strategy.state().shared) == is_legacy
+            strategy.begin_epoch(6)
+            strategy.serve()
+            for _ in iter(strategy.next_step, None):
+                context.comm.job.sleep(0.01)
+                strategy.apply_gradients(0.1, strategy.optimizer.step)
+            strategy.end_epoch()
+            context.barrier()
+            assert len(warnings) == (momentum > 0 and not is_legacy)
+
+    warnings = []
+    monkeypatch.setattr(Difference, "warn", lambda _, where: warnings.append(where))
+    on_nodes((0, 0, 0), train)
 
 
 def test_a_stopped_round_counts_only_the_steps_that_were_taken():

@@ -1,0 +1,143 @@
+"""What `fleet.init`, Paddle's flags and `should_stop` accept, and what follows from each value."""
+
+import signal
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from mpidl import fleet, nn, optim
+from mpidl.errors import ConfigError
+from mpidl.fleet import ranks, stopping
+from mpidl.fleet.paddle_strategy import check_paddle_flags, require_all_reduce
+from mpidl.fleet.stopping import stops
+from mpidl.sync import AllReduce
+from tests.support.raising import raises
+from tests.support.thread_programs import run_program
+
+PADDLE_OBJECT = type("RoleMaker", (), {"__module__": "paddle"})()
+
+
+def build(**options):
+    model = nn.Model([nn.Dense(1)], (3,), fleet.create_ops("numpy"))
+    sgd = optim.SGD(model.parameters, model.ops, momentum=0.5)
+    return fleet.distributed_optimizer(sgd, model, **options)
+
+
+def test_init_gives_each_rank_its_role():
+    def run(context):
+        fleet.init("parameter_server", servers=2, log_level="INFO", role_maker=None)
+        roles = fleet.worker_index(), fleet.worker_num(), fleet.is_server(), fleet.is_first_worker()
+        assert roles == (context.rank, 1, context.rank > 0, context.rank == 0)
+        with raises(ConfigError, match="allreduce"):
+            require_all_reduce(ranks.chosen())
+        for arguments in (
+            {"is_collective": False},
+            {"strategy": AllReduce},
+            {"strategy": PADDLE_OBJECT},
+            {"role_maker": PADDLE_OBJECT},
+            {"watchdog": -1},
+        ):
+            with raises(ConfigError):
+                fleet.init(**arguments)
+        fleet.init(context.comm.Split(context.rank > 0))
+        fleet.init(None)
+        require_all_reduce(ranks.chosen())
+        return fleet.worker_num()
+
+    assert run_program((0, 0, 0), run) == [1, 2, 2]
+
+
+def test_deprecated_options_are_translated():
+    assert ranks.rename_options("gossip", {"period": 2}) == {"strategy": "gossip", "period": 2}
+    with pytest.warns(DeprecationWarning, match="mode"):
+        assert ranks.rename_options("gossip", {"mode": "async"}) == {"strategy": "async_gossip"}
+
+
+def test_only_flags_that_leave_the_result_unchanged_are_accepted():
+    for name, harmless, other in [
+        ("amp", False, True),
+        ("unknown", None, 1),
+        ("unknown_configs", {}, {"a": 1}),
+        ("hybrid_configs", {"dp_degree": 2, "mp_degree": 1, "order": 5}, {"dp_degree": 4}),
+        ("hybrid_configs", {"pp_degree": 1}, {"dp_degree": -1, "mp_degree": 2}),
+        ("hybrid_configs", {"dp_degree": -1}, True),
+        ("gradient_scale_configs", {"scale_strategy": "avg"}, {"scale_strategy": "sum"}),
+    ]:
+        check_paddle_flags({name: harmless, "nccl_comm_num": 3, "amp_configs": {"a": 1}}, 2)
+        with raises(ConfigError, option=name):
+            check_paddle_flags({name: other}, 2)
+
+
+def test_a_step_clips_and_sums_and_does_nothing_without_samples():
+    def run(context):
+        with raises(ConfigError, option="clip_norm"):
+            build(clip_norm=-1)
+        with build(clip_norm=2) as optimizer:
+            parameters = optimizer.model.parameters
+            parameters.gradients[:2] = 3, 4
+            sums = optimizer.step(1, count=2, loss=5, correct=context.rank)
+            assert (sums.count, sums.loss, sums.correct) == (4, 10, 1)
+            optimizer.step(1, count=0)
+        assert optimizer.values()[:2] == pytest.approx([-1.2, -1.6])
+        for call in (optimizer.synchronize, lambda: next(optimizer.iterate_steps(1))):
+            with raises(ConfigError, match="closed"):
+                call()
+
+    run_program((0, 1), run)
+
+
+@pytest.mark.parametrize("agreed", [False, True])
+def test_an_error_frees_the_optimizer_only_if_all_ranks_have_it(agreed):
+    def run(context):
+        with raises(ConfigError), build() as optimizer:
+            raise ConfigError("wrong", remedy="correct it", agreed=agreed)
+        return optimizer.strategy.group.is_freed
+
+    assert run_program((0, 0), run) == [agreed] * 2 and run_program((0,), run) == [True]
+
+
+@pytest.mark.parametrize("route", ["step", "comm", "poll", "synchronize"])
+@pytest.mark.parametrize("cause", ["signal", "time"])
+def test_the_request_of_one_rank_stops_all(route, cause, capfd):
+    def run(context):
+        fleet.init("hogwild" if route == "synchronize" else "allreduce")
+        optimizer, answers = build(), []
+        if route == "poll":
+            stops.poll = lambda requested: any(context.comm.allgather(requested))
+        for step in range(4):
+            is_due = step > 1 and context.rank == 1
+            after = 0 if is_due and cause == "time" else 1e9
+            stops.listen(after)
+            if is_due and cause == "signal":
+                signal.raise_signal(signal.SIGUSR1)
+            if route == "step":
+                optimizer.step(0.1, count=1)
+            elif route == "synchronize":
+                for _ in optimizer.iterate_steps(3):
+                    assert step > 2 or fleet.should_stop(after=after) == is_due
+                optimizer.synchronize()
+            answers.append(
+                fleet.should_stop(after=after, comm=context if route == "comm" else None)
+            )
+        return answers
+
+    assert run_program((0, 0), run) == [[False, False, True, True]] * 2
+    assert "warning" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_a_request_that_no_step_passes_on_gets_one_warning(has_stepped, monkeypatch, capfd):
+    def run(context):
+        if has_stepped:
+            build().step(0.1, count=1)
+        counts = []
+        for clock.seconds in (1, 2, 20, 30):
+            assert not fleet.should_stop(after=0)
+            counts.append(context.comm.allreduce(capfd.readouterr().err.count("should_stop()")))
+        return counts
+
+    start = time.monotonic()
+    clock = SimpleNamespace(seconds=0, monotonic=lambda: start + clock.seconds)
+    monkeypatch.setattr(stopping, "time", clock)
+    assert run_program((0, 0), run)[0] == [0, not has_stepped, has_stepped, 0]

@@ -1,0 +1,9 @@
+"""The tests of `test_loop_state.py`, on thread ranks."""
+
+from tests.support.thread_programs import repeat_on_threads
+
+globals().update(
+    repeat_on_threads(
+        "test_loop_state", a_drawn_loop=["4"], the_defaults_select=["options1"], device_arrays=None
+    )
+)
