@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.mutants.planted import FAULTS, patch_source
+from tests.mutants.targets import TARGETS
 from tests.paths import ROOT
 
 MODULE = """
@@ -47,3 +49,11 @@ def test_verdicts(tmp_path):
     assert (tmp_path / "limits.py").read_text() == MODULE
     broken = run("limit = abs")
     assert broken.returncode and "test_in_the_core" in broken.stderr + broken.stdout
+
+
+def test_the_targets_exist_and_the_planted_faults_apply():
+    paths = [path for modules, tests in TARGETS for path in (*modules, *tests)]
+    for fault in FAULTS.values():
+        compile(patch_source(fault), fault["file"], "exec")
+        paths += fault["tests"]
+    assert [path for path in paths if not (ROOT / path).exists()] == []

@@ -46,6 +46,8 @@ def _list_process_state():
     return [
         (job_context, "_context", None),
         (job_context, "_joined", {}),
+        (ranks, "_has_paddle", False),
+        (_Contents(ranks.GIVEN), "items", []),
         (this_process, "rank", None),
         (Path, "replace", Path.replace),  # tests observe the renamings of one rank
         *((warnings, name, getattr(warnings, name)) for name in ("filters", "_showwarnmsg_impl")),
@@ -95,6 +97,7 @@ def run_program(nodes, function, seed=0):
             patch.setattr(module, "threading", as_main)
         patch.setattr(job_context, "_find_context", _find_context)
         patch.setattr(job_context, "_is_released", False)
+        patch.setattr(ranks, "is_paddle_imported", lambda: False)  # by an earlier test
         patch.setattr(watchdog, "start", lambda comm, seconds: None)
         local = [*_list_process_state(), (simulated, "handlers", {})]
         return on_nodes(nodes, run, seed, latency=0, local=local)

@@ -1,17 +1,20 @@
 """What `fleet.init`, Paddle's flags and `should_stop` accept, and what follows from each value."""
 
 import signal
+import sys
 import time
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
-from mpidl import fleet, nn, optim
+from mpidl import data, fleet, nn, optim
+from mpidl.distributed import groups
 from mpidl.errors import ConfigError
 from mpidl.fleet import ranks, stopping
 from mpidl.fleet.paddle_strategy import check_paddle_flags, require_all_reduce
 from mpidl.fleet.stopping import stops
-from mpidl.sync import AllReduce
+from mpidl.sync import AllReduce, RunInfo
 from tests.support.raising import raises
 from tests.support.thread_programs import run_program
 
@@ -141,3 +144,86 @@ def test_a_request_that_no_step_passes_on_gets_one_warning(has_stepped, monkeypa
     clock = SimpleNamespace(seconds=0, monotonic=lambda: start + clock.seconds)
     monkeypatch.setattr(stopping, "time", clock)
     assert run_program((0, 0), run)[0] == [0, not has_stepped, has_stepped, 0]
+
+
+def test_paddle_is_connected_once_and_its_flags_are_checked_again(monkeypatch):
+    def run(context):
+        strategy = fleet.DistributedStrategy(options={"algorithm": "ring"})
+        fleet.init(strategy)
+        assert fleet.distributed_model(PADDLE_OBJECT) == [PADDLE_OBJECT]
+        for given in (None, strategy, fleet.DistributedStrategy()):
+            assert fleet.distributed_optimizer(PADDLE_OBJECT, given) is PADDLE_OBJECT
+        (build_all_reduce,) = (build for rank, build in attached if rank == context.rank)
+        optimizer = build()
+        assert fleet.distributed_model(optimizer.model) is optimizer.model
+        built = build_all_reduce(optimizer.model.parameters, context, RunInfo())
+        assert built.options.algorithm == "ring" and stops.poll(context.is_root)
+        other = fleet.DistributedStrategy("gossip")
+        for invalid in ({"clip_norm": 1}, {"others": {}}, {"model": other}, {"strategy": other}):
+            with raises(ConfigError):
+                fleet.distributed_optimizer(PADDLE_OBJECT, **invalid)
+        for invalid in ({}, {"model": other}, {"model": optimizer.model, "strategy": other}):
+            with pytest.raises(TypeError, match="needs its model"):
+                fleet.distributed_optimizer(optimizer.optimizer, **invalid)
+        strategy.amp = True
+        with raises(ConfigError, option="amp"):
+            fleet.distributed_model(PADDLE_OBJECT)
+        fleet.init("gossip")
+        with raises(ConfigError, match="allreduce"):
+            fleet.distributed_model(PADDLE_OBJECT)
+
+    class Wrapped(list):
+        def __init__(self, layer):
+            self.append(layer)
+
+    attached, optimizers = [], []
+    stub = SimpleNamespace(
+        attach_paddle=lambda context, build: attached.append((context.rank, build)),
+        require_dynamic_graph=lambda: None,
+        DataParallel=Wrapped,
+        paddle_backward=SimpleNamespace(add_optimizer=optimizers.append),
+    )
+    for name in ("parallel", "backward"):
+        monkeypatch.setitem(sys.modules, f"mpidl.distributed.paddle.{name}", stub)
+    monkeypatch.setattr(groups, "init_world", pytest.fail)  # these are not all ranks of the job
+    run_program((0, 0), run)
+    assert (len(attached), len(optimizers)) == (4, 3)
+
+
+def test_replicas_that_differ_keep_their_weights_and_rank_0_is_saved(tmp_path, capfd):
+    def run(context):
+        optimizer = build()
+        optimizer.model.parameters.value("dense1.weight")[...] = 1 + context.rank
+        optimizer.save(tmp_path / "run")
+        kept = optimizer.values()[0]
+        optimizer.resume(tmp_path / "run")
+        return kept, optimizer.values()[0]
+
+    assert run_program((0, 0), run) == [(1, 1), (2, 1)]
+    assert capfd.readouterr().err.count("the replicas differ") == 1
+
+
+def test_settings_that_a_loop_cannot_honor_are_named_once(tmp_path, capfd):
+    def run(context):
+        model = build().model
+        fleet.DistributedOptimizer(optim.SGD(model.parameters, model.ops), model, micro_batches=3)
+        fleet.init("gossip", defaults="0.12")
+        optimizer = fleet.distributed_optimizer(optim.Adam(model.parameters, model.ops), model)
+        for _ in range(2):
+            optimizer.step(0.1, count=1)
+        fleet.init("local_sgd", start_epoch=1)
+        with raises(ConfigError, option="every_minutes"):
+            build().iterate_epochs(folder, 2, epochs=1, every_minutes=-1)
+        epochs = build().iterate_epochs(folder, 2, epochs=2, every_minutes=0)
+        epoch = next(epochs)
+        stored = iter(epoch)
+        next(stored)
+        with raises(ConfigError, match="only once"):
+            iter(epoch)
+        assert [step for step, _ in next(epochs)] == [2, 3] and not list(stored)
+
+    with data.ShardWriter(folder := tmp_path / "data") as writer:
+        writer.append(x=np.zeros((4, 3)))
+    run_program((0, 0), run)
+    log = capfd.readouterr().err
+    assert [*map(log.count, ("micro_batches=3", "has no warmup", "epoch_steps=2"))] == [1, 1, 1]

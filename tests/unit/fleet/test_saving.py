@@ -5,7 +5,7 @@ from tests.support.thread_programs import repeat_on_threads
 globals().update(
     repeat_on_threads(
         "test_fleet_saving",
-        a_resumed_loop=["local_sgd-options1", "parameter_server-*"],
+        a_resumed_loop=["local_sgd-options16", "parameter_server-*"],
         all_ranks_stop=None,
     )
 )

@@ -3,5 +3,9 @@
 from tests.support.thread_programs import repeat_on_threads
 
 globals().update(
-    repeat_on_threads("test_fleet", a_loop_of_ones_own=["hogwild-*-Adam"], ranks_are_weighed=["*1-2", "*2-1", "*3-1", "*5-2", "*7-1"])
+    repeat_on_threads(
+        "test_fleet",
+        a_loop_of_ones_own=["hogwild-*-Adam"],
+        ranks_are_weighed=["*1-2", "*2-1", "*3-1", "*5-2", "*7-1"],
+    )
 )

@@ -68,6 +68,12 @@ class Network:
             self.clocks.ask(index)
 
 
+def test_a_repeated_gradient_counts_once() -> None:
+    clocks = Clocks(None)
+    assert [clocks.accept(0, number) for number in (1, 1, 2, 1)] == [True, False, True, False]
+    assert clocks.join(0) == clocks.applied[0] == 2
+
+
 @pytest.mark.slow
 @given(st.integers(1, 5), st.sampled_from([0, 1, 2, 5, None]), EVENTS)
 @settings(max_examples=300, deadline=None)

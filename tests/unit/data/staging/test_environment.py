@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import threading
 import time
+import venv
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,14 +23,12 @@ from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import MpidlError
 from tests.support.raising import raises
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.fixture
 def prefix(tmp_path: Path) -> Path:
     """A virtual environment."""
     made = tmp_path / "venv"
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", made], check=True)
+    venv.create(made, symlinks=True)
     return made
 
 
@@ -58,7 +56,6 @@ def test_scripts_run_from_the_copy(tmp_path: Path, prefix: Path, context: Any) -
     hold_environment("/usr")  # which is no copy
 
 
-@pytest.mark.core
 def test_conda_environment(tmp_path, context):
     prefix = tmp_path / "conda"
     for folder in ("bin", "conda-meta", "pkgs", "envs"):
@@ -77,7 +74,6 @@ def test_conda_environment(tmp_path, context):
     assert stage_environment(prefix, packs, config, context) != copy
 
 
-@pytest.mark.core
 def test_programs_of_users_hold_their_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     monkeypatch.setattr("mpidl.comm.context.hold_environment", lambda: calls.append("held"))
@@ -97,7 +93,6 @@ def test_another_name_of_the_environment(
     assert done.stdout.strip() == str(found)
 
 
-@pytest.mark.core
 def test_only_virtual_environments(tmp_path: Path, context: Any) -> None:
     with raises(MpidlError, match="virtual environment", file=tmp_path, option="--environment"):
         stage_environment(tmp_path, tmp_path, StageConfig(folder=str(tmp_path)), context)
