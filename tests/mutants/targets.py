@@ -52,7 +52,7 @@ TARGETS = [
     ),
     _group(
         "data/prepare/appending data/prepare/growing data/schema/unpublished "
-        "data/schema/writer_record files/interpreter",
+        "data/schema/writer_record files/heartbeat files/interpreter",
         "data/prepare/test_growing.py data/prepare/test_writer_histories.py "
         "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py "
         "data/prepare/test_writer_direct.py data/prepare/test_writer_recovery.py",
@@ -69,9 +69,8 @@ TARGETS = [
         "collectives/test_paddle_calls.py",
     ),
     _group(
-        "comm/polling comm/thread_level files/heartbeat files/memory",
-        "comm/test_polling.py comm/test_thread_level.py checkpoint/test_lock.py "
-        "files/test_memory_file.py",
+        "comm/polling comm/thread_level files/memory",
+        "comm/test_polling.py comm/test_thread_level.py files/test_memory_file.py",
     ),
     _group(
         "data/formats/joined data/storage/arrays/blank_rows data/sources/grids/space "
@@ -86,7 +85,11 @@ TARGETS = [
         "models/weights/state_dicts files/weight_index backend/subnormals",
         "inference/test_copies.py inference/test_export_grid.py inference/test_untrained.py "
         "modeling/test_disclosure.py nn/test_printing.py api/test_rendering.py "
-        "models/weights optim/test_subnormals.py",
+        "models/weights optim/test_subnormals.py files/test_weight_index.py nn/test_dtypes.py "
+        "inference/test_trained_threads.py inference/test_trained_spec.py",
     ),
-    _group("launch/copies launch/paddle launch/remedies", "launch/test_copies.py"),
+    _group(
+        "launch/copies launch/paddle launch/remedies",
+        "launch/test_copies.py launch/test_remedies.py",
+    ),
 ]

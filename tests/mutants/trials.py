@@ -115,10 +115,10 @@ class MutationPlugin:
             return trace
 
         threading.settrace(trace)
-        sys.settrace(trace)
         tests = []
         for index, (item, following) in enumerate(pairwise([*self._items, None])):
             lines = defaultdict(set)
+            sys.settrace(trace)  # a RecursionError in an earlier test removes it
             start = time.process_time()
             assert _passes(item, following), f"{item.nodeid} has failed"
             tests.append(RecordedTest(index, time.process_time() - start, lines))

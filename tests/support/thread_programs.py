@@ -7,8 +7,9 @@ of events, and sees the mutants of `tests.mutants`.
 import inspect
 import signal
 import warnings
+from contextlib import nullcontext
 from dataclasses import replace
-from functools import wraps
+from functools import cached_property, wraps
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -98,6 +99,9 @@ def run_program(nodes, function, seed=0):
         patch.setattr(job_context, "_find_context", _find_context)
         patch.setattr(job_context, "_is_released", False)
         patch.setattr(ranks, "is_paddle_imported", lambda: False)  # by an earlier test
+        # Python 3.11 holds one lock for all instances, also while a property waits for other ranks.
+        no_lock = property(lambda _: nullcontext(), lambda self, lock: vars(self).update(lock=lock))
+        patch.setattr(cached_property, "lock", no_lock, raising=False)
         patch.setattr(watchdog, "start", lambda comm, seconds: None)
         local = [*_list_process_state(), (simulated, "handlers", {})]
         return on_nodes(nodes, run, seed, latency=0, local=local)

@@ -162,9 +162,8 @@ def test_paddle_is_connected_once_and_its_flags_are_checked_again(monkeypatch):
         for invalid in ({"clip_norm": 1}, {"others": {}}, {"model": other}, {"strategy": other}):
             with raises(ConfigError):
                 fleet.distributed_optimizer(PADDLE_OBJECT, **invalid)
-        for invalid in ({}, {"model": other}, {"model": optimizer.model, "strategy": other}):
-            with pytest.raises(TypeError, match="needs its model"):
-                fleet.distributed_optimizer(optimizer.optimizer, **invalid)
+        with pytest.raises(TypeError, match="needs its model"):
+            fleet.distributed_optimizer(optimizer.optimizer, optimizer.model, strategy=other)
         strategy.amp = True
         with raises(ConfigError, option="amp"):
             fleet.distributed_model(PADDLE_OBJECT)

@@ -6,12 +6,15 @@ import pickle
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import mpidl
 from mpidl import nn
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.inference.copies import BackendRecipe
 from tests.support.training.outcome import (
     command,
     in_temporary_folder,  # noqa: F401
@@ -161,3 +164,17 @@ def test_a_run_that_has_predicted_names_what_can_be_pickled(rng):
         for duplicate in (pickle.dumps, copy.deepcopy):
             with pytest.raises(TypeError, match="load_model"):
                 duplicate(loaded)
+
+
+@pytest.mark.core
+def test_a_copy_gets_a_backend_with_the_same_settings():
+    for use_c in (False, NumpyOps().has_c_kernels):
+        recipe = BackendRecipe.of(NumpyOps(None, use_c=use_c))
+        assert (
+            recipe.create().has_c_kernels == use_c and BackendRecipe.of(recipe.create()) == recipe
+        )
+    gpu = SimpleNamespace(name="cupy", device=2, tf32=True)
+    assert BackendRecipe.of(gpu) == BackendRecipe("cupy", 2, tf32=True)
+    for kind, index, expected in [("cpu", None, ("torch-cpu", 0)), ("cuda", 3, ("torch", 3))]:
+        ops = SimpleNamespace(name="torch", device=SimpleNamespace(type=kind, index=index))
+        assert BackendRecipe.of(ops) == BackendRecipe(*expected)

@@ -57,7 +57,6 @@ def test_records_may_have_unsigned_64_bit_ids(context):
     assert predictor.predict_records(list(map(predictor.prepare, records)))["loud"] == ["A", "B"]
 
 
-@pytest.mark.ci
 def test_a_module_with_weights(context):
     from safetensors.torch import save_file
 

@@ -1,5 +1,6 @@
 """`index` and `shard` join the datasets of a job array."""
 
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import ShardWriter
+from mpidl.data.formats import joined
 from tests.support.data.simulations import read_dataset
 
 pytestmark = pytest.mark.ci
@@ -94,3 +96,23 @@ def test_other_folders_are_rejected(folders, text, capsys):
     Path("empty").mkdir()
     assert main(["index", *folders.split(), "--out", "all"]) != 0
     assert text in capsys.readouterr().err
+
+
+@pytest.mark.core
+def test_any_range_is_read_with_few_open_datasets(monkeypatch):
+    class Part(list):
+        fields = ("x",)
+
+        def read(self, ranges):
+            opened.add(id(self))
+            return {"x": np.array(self[slice(*ranges[0])])}
+
+        def close(self):
+            opened.remove(id(self))
+
+    monkeypatch.setattr(joined, "MAX_OPEN", 2)
+    opened = set()
+    whole = joined.JoinedDatasets([Part(range(*ends)) for ends in pairwise([0, 3, 4, 9, 11])])
+    for start, stop in [(0, 11), (5, 5), (2, 6), (5, 7), (8, 11)]:
+        assert whole.read(start, stop)["x"].tolist() == list(range(start, stop))
+        assert (len(opened), whole.samples) == (2, 11)

@@ -127,6 +127,7 @@ def test_the_blocks_of_several_ranks_are_found_exactly(seed, tmp_path):
         ((1, 8), (0, 1), {}, False),
         ((5, 8), (0, 5), {"early": True}, True),
         ((40, 8), (31, 40), {"early": True, "compression": "gzip"}, True),
+        ((40, 8), (39, 40), {"early": True, "compression": "gzip", "filled": 0.5}, False),
         ((40, 8), (10, 30), {"early": True, "compression": "gzip"}, False),
         ((4, 3, 5000), (3, 4), {}, True),
         ((4, 3, 5000), (3, 4), {"filled": 0.5}, False),

@@ -113,6 +113,8 @@ def test_the_meanings_of_names(names, expected):
         ("variable r z", "field", (3, 4, 2), "grid", None, True),
         ("variable r z", "mask", (3, 4, 2), "grid", None, True),
         ("r z variable", "field", (2, 3, 4), "grid", None, True),
+        ("variable y x", "field", (3, 4, 2), "grid", None, True),
+        ("y x variable", "field", (2, 3, 4), "grid", None, False),
         ("y x", "field", (2, 3), "grid", None, False),
         ("x y z", "field", (2, 3, 4, 1), "grid", None, True),
         ("variable node", "field", (3, 2), "points", "series", True),
@@ -222,8 +224,7 @@ def test_init_chooses_convolutions_only_on_grids(names, label, model):
     assert tomllib.loads(Path("run.toml").read_text())["model"]["name"] == model
 
 
-@pytest.mark.core("None-variable y x-1e-06-share the scale")
-@pytest.mark.slow
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("defaults", "names", "size", "text"),
     [

@@ -1,0 +1,43 @@
+"""A model without stored grids takes the names of equally long axes from its training data."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from mpidl.errors import DataError
+from mpidl.inference import trained_spec
+from mpidl.task.spec import InputSpec, TargetSpec
+
+
+def plan_of(shape, axes="y,x"):
+    return SimpleNamespace(files=SimpleNamespace(axes=axes, shapes={"a": (3,), "u": shape}))
+
+
+@pytest.mark.parametrize(
+    ("plan", "grids", "jobs", "is_read"),
+    [
+        (plan_of((4, 4)), None, 2, True),
+        (plan_of((4, 4)), None, 0, False),
+        (plan_of((4, 4)), "stored", 2, False),
+        (plan_of((4, 5)), None, 2, False),
+        (plan_of((4, 4), axes=""), None, 2, False),
+        (None, None, 2, False),
+    ],
+)
+def test_only_ambiguous_axes_are_looked_up(plan, grids, jobs, is_read, context, monkeypatch):
+    def load_manifest(path):
+        if path.name == "deleted":
+            raise DataError("is missing", remedy="none")
+        return SimpleNamespace(plan=None if path.name == "other" else plan)
+
+    def find_grids(path, manifest):
+        return SimpleNamespace(fields={"u": SimpleNamespace(names=(path.name, "x"))})
+
+    monkeypatch.setattr(trained_spec, "load_manifest", load_manifest)
+    monkeypatch.setattr(trained_spec, "find_grids", find_grids)
+    origins = [SimpleNamespace(data=data) for data in (["old"], ["deleted", "other", "last"])]
+    spec = InputSpec("regression", (), TargetSpec(), plan=plan, grids=grids)
+    result = trained_spec.with_former_dimensions(
+        spec, SimpleNamespace(origins=origins[:jobs]), context
+    )
+    assert result.former_dimensions == {"u": ("last", "x")} if is_read else result is spec
