@@ -31,7 +31,7 @@ from mpidl.errors import SecurityError
 from mpidl.files import sync
 from mpidl.files.outages import retrying
 from mpidl.log import route_messages
-from mpidl.storage import signature_path
+from mpidl.storage import current_operation, signature_path
 
 # Sections of the run state with entries "NAME.TOKEN", in the first file and in a companion
 COMPANIONS, COMPANION_OF = "companions", "companion_of"
@@ -60,6 +60,11 @@ def find_companion(first: Path, name: str, token: str) -> str:
     return next((str(path) for path in paths if path.is_file()), "")
 
 
+def _rename_pending(pending: Path, final: Path) -> None:
+    rename_checkpoint(pending, final)
+    current_operation().record("checkpoint.saved", final)
+
+
 @retrying
 def prepare_companion(first: Path, name: str) -> None:
     """Create a network's folder, and rename or delete the pending files of a killed job."""
@@ -76,7 +81,7 @@ def prepare_companion(first: Path, name: str) -> None:
         with suppress(SecurityError):
             meta = try_read_meta(commit) if commit.exists() else None
         if meta is not None and read_tokens(meta).get(name) == token:
-            rename_checkpoint(path, path.with_stem(stem))
+            _rename_pending(path, path.with_stem(stem))
         elif meta is not None or not commit.exists():
             path.unlink(missing_ok=True)
             signature_path(path).unlink(missing_ok=True)
@@ -96,7 +101,7 @@ def publish_companion(first: Path, name: str, token: str, keep: int, *, is_new: 
         if step >= 0:
             with route_messages(None):  # the first folder has had these notes
                 set_aside_later(final.parent, pending, step - 1 if is_new else step)
-        rename_checkpoint(pending, final)
+        _rename_pending(pending, final)
     sync(final.parent)
     if keep and step >= 0:
         retain(final, keep=keep)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -33,7 +34,7 @@ from mpidl.optim import RunState
 from mpidl.task.rounding import list_changed_fields
 
 ORDER = "mpidl_order"  # `LoopSamples.order` among the values that a loop saves by itself
-USE_OTHERS = 'pass others={"NAME": its_optimizer} to fleet.distributed_optimizer'
+USE_OTHERS = 'create the loop\'s optimizer with others={"NAME": the_other_distributed_optimizer}'
 
 
 class StrayOptimizerWatch(phases.LoopListener):
@@ -42,9 +43,11 @@ class StrayOptimizerWatch(phases.LoopListener):
     def __init__(self, networks: list[LoopNetwork]) -> None:
         self._known = {id(network.optimizer) for network in networks}
         self.has_seen = False
+        self.thread = 0  # of the loop; other threads may run their own
 
     def on_step(self, optimizer: object, lr: object, number: int | None) -> None:
-        self.has_seen |= optimizer is not None and id(optimizer) not in self._known
+        if optimizer is not None and id(optimizer) not in self._known:
+            self.has_seen |= threading.get_ident() == self.thread
 
 
 class LoopState:
@@ -66,7 +69,7 @@ class LoopState:
         self._running: LoopValues | None = None
         self._loaded: tuple[StoredLoop | None, Values] = None, {}  # by the latest `resume`
         self._watch = StrayOptimizerWatch(self.networks)
-        self._warnings: set[str] = set()
+        self._logged: set[str] = set()
 
     def synchronize(self) -> None:
         """Make each network identical on all ranks. A closed one already is."""
@@ -75,9 +78,14 @@ class LoopState:
             if not network.is_closed:
                 network.synchronize()
 
+    def _should_log(self, text: str) -> bool:
+        """Return True once for each text, on rank 0."""
+        is_new = text not in self._logged
+        self._logged.add(text)
+        return is_new and self.context.is_root
+
     def _warn(self, what: str, remedy: str) -> None:
-        if self.context.is_root and what not in self._warnings:
-            self._warnings.add(what)
+        if self._should_log(what):
             logger.warning(f"{what}\n  what to do: {remedy}")
 
     def _identify(self, folder: Path) -> str:
@@ -104,6 +112,7 @@ class LoopState:
             network.position = position
         if folder is not None:
             self._by_folder[self._identify(folder)] = record
+            self._watch.thread = threading.get_ident()
             phases.loop_listeners.append(self._watch)
         try:
             yield record
@@ -235,7 +244,7 @@ class LoopState:
             self._warn(
                 "another optimizer has stepped within the loop, but the loop neither saves nor "
                 "synchronizes its model, so a restart would reset it",
-                f"wrap it first, and for the loop's own optimizer, {USE_OTHERS}",
+                USE_OTHERS,
             )
         return state
 
@@ -331,7 +340,7 @@ class LoopState:
         kept = [name for name in shapes if name not in per_rank]
         if stored is not None and has_default(self.first.defaults, "first_rank_values"):
             kept = list(shapes)
-            if per_rank and self.context.is_root:
+            if per_rank and self._should_log(why):
                 logger.notice(f"only rank 0 gets its {', '.join(map(repr, per_rank))} back ({why})")
         elif stored is not None and per_rank:
             self._warn(

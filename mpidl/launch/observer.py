@@ -43,7 +43,7 @@ from mpidl.launch.copies import EqualCopiesWatch
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import MARKERS, wait_for_saves
 from mpidl.launch.stalls import StallClock, describe_stall
-from mpidl.launch.steps import LoopSteps, StepCounter, host_learning_rate, phase_of
+from mpidl.launch.steps import LoopSteps, StepCounter, count_callers, host_learning_rate, phase_of
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.observe.metrics import MetricsLog
@@ -236,13 +236,15 @@ class ScriptObserver(phases.LoopListener):
         steps = self._loop_steps
         if self._over.is_set():
             return
-        if phases.current()[1] and not steps.calls and phases.current()[0] != "finish":
+        if (phases.current()[1] or not steps.calls) and count_callers("mpidl.train"):
             phases.note_progress()  # the trainer records its own steps
             return
         if is_first := not steps.calls:
             self._begin_loop_steps(optimizer)
         steps.calls += 1
         steps.add(optimizer, number)
+        if optimizer is not None:
+            self._phase = "script"  # the latest sample may be from within this step
         if isinstance(lr, int | float):
             self._rate = lr
         self._record_step(is_first=is_first)

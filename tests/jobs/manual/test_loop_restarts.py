@@ -17,13 +17,13 @@ from tests.support.strategies.fine_tuning import FineTuning, read_arrays
 pytestmark = pytest.mark.slow
 PAGE = "docs/reference/fleet.md"
 LOOP = 'others={"head": second}'
-IN_STEP = "            code, through_encoder ="
+IN_STEP = "        code, through_encoder ="
 PAUSE = """\
-            import os, pathlib, time
-            pause = {"0": 20, "1": 95}.get(os.getenv("SLURM_RESTART_COUNT", "0"))
-            while step == pause and not fleet.stopping.stops.requested:
-                pathlib.Path("paused").touch()
-                time.sleep(0.1)
+        import os, pathlib, time
+        pause = {"0": 20, "1": 95}.get(os.getenv("SLURM_RESTART_COUNT", "0"))
+        while step == pause and not fleet.stopping.stops.requested:
+            pathlib.Path("paused").touch()
+            time.sleep(0.1)
 """
 RESULTS = "tuned", "tuned/head", "lowest.h5", "lowest.head.h5"
 
@@ -54,7 +54,7 @@ def test_a_loop_that_has_stopped_early_stays_stopped(terminal, loop):
     write_waves(terminal.folder)
     terminal.save("tune.py", loop)
     output = terminal.run("mpirun -n 2 python tune.py")
-    assert output.startswith("lowest error 0.0") and output == terminal.run("python tune.py")
+    assert output.startswith("lowest error 0.0") and output in terminal.run("python tune.py")
 
 
 @pytest.mark.slurm

@@ -149,9 +149,11 @@ def _fleet_loop():
     from mpidl import fleet, nn, optim
 
     _read()
-    model = nn.Model([nn.Dense(2)], (3,), mpidl.create_ops("numpy"))
+    model, head = (nn.Model([nn.Dense(2)], (3,), mpidl.create_ops("numpy")) for _ in range(2))
     fleet.init("allreduce")
-    optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model)
+    others = {"head": fleet.distributed_optimizer(optim.SGD(head.parameters, head.ops), head)}
+    sgd = optim.SGD(model.parameters, model.ops)
+    optimizer = fleet.distributed_optimizer(sgd, model, others=others)
     optimizer.save("loop")
     assert optimizer.resume("loop") is not None
 
