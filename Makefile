@@ -21,8 +21,8 @@ EXPLICIT_RANKS := $(if $(filter file,$(origin RANKS)),,$(RANKS))
 SAMPLE := data/fashion-mnist
 
 .PHONY: help setup setup-run setup-torch setup-tests setup-peers data shards train train-config \
-        test test-gpu test-wheels test-faults coverage soak fuzz lint style types docs bench \
-        bench-gpu kernel-report lock mpi-env clean distclean
+        test test-all test-gpu test-wheels test-faults coverage soak fuzz lint style types docs \
+        bench bench-gpu kernel-report lock mpi-env clean distclean
 
 MAIN_TARGETS := train|test|setup-torch|docs|bench
 list_targets = grep -hE '^[a-z-]+:.*\#\# ' $(MAKEFILE_LIST) | $(1) | \
@@ -85,6 +85,15 @@ PYTEST := env -u ARGS -u MAKEFLAGS $(PY) -m pytest -q --install --workers=3 --as
           $(if $(SEED),--random-order-bucket=global --random-order-seed=$(SEED))
 test: setup-tests ## the core of the tests; ARGS="-m ci" or other arguments of pytest select others
 	@$(PYTEST) $(ARGS)
+
+SLICES ?= $(shell seq 0 19)
+test-all: setup-peers setup-tests ## every test function, in 20 slices (SLICES="3 4", DRAW=1)
+	@failed=; for slice in $(SLICES); do \
+	  echo "[tests] slice $$slice"; \
+	  $(PYTEST) --all --sample=$(or $(DRAW),0) --slice=$$slice $(ARGS); \
+	  case $$? in 0 | 5) ;; 1) failed+=" $$slice" ;; *) exit 2 ;; esac; \
+	done; \
+	[ -z "$$failed" ] || { echo "[tests] failed: SLICES='$${failed# }'"; exit 1; }
 
 # With these variables every Python process records its lines, also ranks under mpirun
 TRACED = COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" \

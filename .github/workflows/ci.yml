@@ -21,7 +21,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        slice: ${{ fromJSON(github.event_name == 'schedule' && '[0,1,2,3,4,5,6,7,8,9]' || '[0]') }}
+        slice: >-
+          ${{ fromJSON(github.event_name == 'schedule'
+          && '[0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19]' || '[0]') }}
     # Debian has the sample data and a parallel HDF5; `make setup` installs both
     container:
       image: debian:12

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from tests.jobs.pool import Pools
+from tests.jobs.pool import WARM_SCRIPTS, Pools
 from tests.paths import ROOT
 from tests.support.account import MPI_VARIABLES
 
@@ -56,7 +56,7 @@ def environment(**extra: str) -> dict[str, str]:
     own = {
         key: value
         for key, value in os.environ.items()
-        if key.startswith("MPIDL_") and key != "MPIDL_BACKEND"
+        if key.startswith(("MPIDL_", WARM_SCRIPTS)) and key != "MPIDL_BACKEND"
     }
     paths = filter(None, ("" if FRESH else STARTUP, BEGINNING.get("PYTHONPATH")))
     return (

@@ -32,6 +32,7 @@ TOGETHER = 60  # seconds for the other ranks, where one has ended with an error
 LIFE = 3600  # and for a pool, should the tests themselves be killed
 ENVIRONMENTS = 2  # pools that are kept for each number of ranks
 FULL_COLLECTION = 25  # commands between garbage collections that include old objects
+WARM_SCRIPTS = "TEST_WARM_SCRIPTS"  # set by the fixture of that name, for startup/sitecustomize.py
 Variables = dict[str, str]
 
 
@@ -194,6 +195,7 @@ class Pools:
 
     def get(self, ranks: int, environment: dict[str, str]) -> Pool:
         """Return the pool with these ranks and this environment, and start it if necessary."""
+        environment = {name: value for name, value in environment.items() if name != WARM_SCRIPTS}
         candidates = [pool for pool in self._pools.copy() if pool.ranks == ranks]
         for pool in candidates:
             if pool.alive and pool.environment == environment:

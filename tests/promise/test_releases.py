@@ -190,6 +190,7 @@ def choose_tolerance(title, key):
     "0.11.0: epochs: on 2 ranks",
 )
 @pytest.mark.slow
+@pytest.mark.covering(features=lambda title: [title])
 @pytest.mark.parametrize("title", TITLES)
 def test_stored_files_give_the_results_of_their_release(title, run, unpacked, tmp_path):
     release, _, name = title.partition(": ")

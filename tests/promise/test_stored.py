@@ -19,6 +19,7 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.migrations import opening
+from tests.jobs.pool import drawing
 from tests.promise.stored import FIRST, FOURTH, RELEASES, SECOND, THIRD, read_losses, unpack
 
 CURRENT = """
@@ -41,7 +42,8 @@ def expected(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> A
     """In a folder with the files of a release."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(opening, "_NOTED", set())
-    return unpack(release, tmp_path)
+    with drawing(curves=False):
+        yield unpack(release, tmp_path)
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[dict[str, Any], str]:

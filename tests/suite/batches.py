@@ -9,14 +9,19 @@ import signal
 import tempfile
 import time
 from collections import defaultdict, deque
+from itertools import pairwise
 from pathlib import Path
 
 from tests.suite.launches import LAUNCH, UnavailableError
+from tests.suite.tiers import LATE_TIERS, TIER
+from tests.suite.warm.stub import SERVERS
 from tests.suite.worker import Worker, make_report
 
-# The kinds of tests that share a process, and the most cases in a batch. The first kinds mostly
-# wait, so they start first; ranks come last, since one batch of them can use all cores.
-BATCH_SIZES = {"slurm": 1000, "jobs": 200, "other": 600, "unit": 2800, "peer": 300, "ranks": 800}
+# The kinds of tests that share a process, in starting order, and the most cases in a batch
+BATCH_SIZES = {"slurm": 1000, "jobs": 200, "other": 600, "ranks": 800, "peer": 300, "unit": 2800}
+# More unit tests are cut at these fractions. The two large batches keep the cores busy while the
+# other kinds wait for their processes, and the small ones come last, so that all end together.
+UNIT_CUTS = 0, 0.38, 0.74, 0.9, 1
 OVERTIME_SECONDS = 240  # after --minutes, for the tests that are running
 
 
@@ -29,15 +34,38 @@ def find_kind(item):
 
 
 def make_batches(items):
-    """Return lists of tests with the same kind and launch."""
+    """Return lists of tests with the same kind and launch, in the order in which to start them.
+
+    The batches never depend on timing, so a failure that depends on earlier tests is repeatable.
+    """
     groups = defaultdict(list)
     for item in items:
-        groups[find_kind(item), item.stash[LAUNCH]].append(item)
+        kind = find_kind(item)
+        is_long = kind == "jobs" and item.stash.get(TIER, None) in LATE_TIERS
+        groups[kind, item.stash[LAUNCH], item.path if is_long else None].append(item)
+    first = []
     batches = []
-    for (kind, _), group in groups.items():
-        size = math.ceil(len(group) / math.ceil(len(group) / BATCH_SIZES[kind]))
-        batches += [group[start : start + size] for start in range(0, len(group), size)]
-    return sorted(batches, key=lambda batch: list(BATCH_SIZES).index(find_kind(batch[0])))
+    for (kind, *_), group in groups.items():
+        count = math.ceil(len(group) / BATCH_SIZES[kind])
+        if kind == "unit" and count > 1:
+            parts = cut(group, UNIT_CUTS)
+            first += parts[:2]
+            batches += parts[2:]
+        else:
+            batches += cut(group, [number / count for number in range(count + 1)])
+    return first + sorted(batches, key=lambda batch: list(BATCH_SIZES).index(find_kind(batch[0])))
+
+
+def cut(items, fractions):
+    bounds = [round(fraction * len(items)) for fraction in fractions]
+    return [items[start:stop] for start, stop in pairwise(bounds)]
+
+
+def may_start_warm(batch):
+    """Return whether a batch's worker may be a fork. A long batch in one process gains little."""
+    if batch[0].stash[LAUNCH].ranks:
+        return True
+    return find_kind(batch[0]) == "unit" and all(item.stash[TIER] == "core" for item in batch)
 
 
 def list_worker_options(config):
@@ -63,48 +91,59 @@ def publish(item, reports):
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
 
 
-def start_worker(batch, folder, environment):
-    """Return a worker for a batch, or skip its tests and return None."""
-    options = list_worker_options(batch[0].config)
-    environment = environment | {"TMPDIR": folder}
-    try:
-        return Worker(batch, Path(tempfile.mkdtemp(dir=folder)), options, environment)
-    except UnavailableError as error:
-        for item in batch:
-            publish(item, [make_report(item, "skipped", str(error))])
-        return None
+class BatchQueue:
+    """Runs batches in `count` workers at a time. `close` ends the workers that are left."""
 
+    def __init__(self, count, environment):
+        self._count = count
+        self._batches = deque()
+        self._workers = []
+        # The name is short, because tests create Unix sockets in this folder.
+        self._folder = tempfile.TemporaryDirectory(prefix="t", ignore_cleanup_errors=True)
+        self._environment = environment | {"TMPDIR": self._folder.name}
+        # Workers must end with pytest. They would also inherit an ignored SIGINT from a shell's &.
+        numbers = signal.SIGINT, signal.SIGTERM
+        self._handlers = {n: signal.signal(n, signal.default_int_handler) for n in numbers}
 
-def run_batches(session, items, count, deadline, environment):
-    """Run tests in `count` workers at a time, until the deadline or the limit of failures."""
-    queue = deque(make_batches(items))
-    workers = []
-    # Workers must end with pytest. They would also inherit an ignored SIGINT from a shell's `&`.
-    numbers = signal.SIGINT, signal.SIGTERM
-    handlers = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
-    # The name is short, because tests create Unix sockets in this folder.
-    with tempfile.TemporaryDirectory(prefix="t", ignore_cleanup_errors=True) as folder:
+    def start(self, batch):
+        """Start a worker at once, or skip its tests. Its reports wait until `run` is called."""
+        options = list_worker_options(batch[0].config)
+        folder = Path(tempfile.mkdtemp(dir=self._folder.name))
+        is_warm = SERVERS in self._environment and may_start_warm(batch)
         try:
-            while (queue or workers) and time.monotonic() < deadline + OVERTIME_SECONDS:
-                if time.monotonic() > deadline:
-                    queue.clear()
-                    for worker in workers:
-                        worker.stop()
-                if queue and len(workers) < count:
-                    workers += filter(None, [start_worker(queue.popleft(), folder, environment)])
-                for worker in list(workers):
-                    for item, reports in worker.poll():
-                        publish(item, reports)
-                        if session.shouldfail or session.shouldstop:
-                            return
-                    if worker.has_ended:
-                        workers.remove(worker)
-                        shutil.rmtree(worker.folder, ignore_errors=True)
-                        if worker.pending:
-                            queue.appendleft(list(worker.pending.values()))
-                time.sleep(0.1)
-        finally:
-            for worker in workers:
-                worker.interrupt()
-            for number, handler in handlers.items():
-                signal.signal(number, handler)
+            self._workers.append(Worker(batch, folder, options, self._environment, is_warm))
+        except UnavailableError as error:
+            for item in batch:
+                publish(item, [make_report(item, "skipped", str(error))])
+
+    def run(self, session, items, deadline):
+        """Run further tests, and report all, until the deadline or the limit of failures."""
+        self._batches += make_batches(items)
+        while (self._batches or self._workers) and time.monotonic() < deadline + OVERTIME_SECONDS:
+            if time.monotonic() > deadline:
+                self._batches.clear()
+                for worker in self._workers:
+                    worker.stop()
+            if self._batches and len(self._workers) < self._count:
+                self.start(self._batches.popleft())
+            for worker in list(self._workers):
+                for item, reports in worker.poll():
+                    publish(item, reports)
+                    if session.shouldfail or session.shouldstop:
+                        return
+                if worker.has_ended:
+                    self._retire(worker)
+            time.sleep(0.1)
+
+    def _retire(self, worker):
+        self._workers.remove(worker)
+        shutil.rmtree(worker.folder, ignore_errors=True)
+        if worker.pending:
+            self._batches.appendleft(list(worker.pending.values()))
+
+    def close(self):
+        for worker in self._workers:
+            worker.interrupt()
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler)
+        self._folder.cleanup()

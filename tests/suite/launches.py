@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.paths import ROOT
+from tests.suite.warm import stub
 
 HOST = "host"  # the environment of pytest itself
 EMULATED_GPUS = "cuda", "rocm", "cupy"  # the modes of tests.gpu.mock_torch
@@ -32,7 +33,7 @@ class Launch:
             return f"ranks{self.ranks}"
         return HOST
 
-    def prepare(self):
+    def prepare(self, is_warm):
         """Return the command that starts pytest, and the variables that it needs."""
         python = Path(sys.executable)
         variables = {}
@@ -49,6 +50,8 @@ class Launch:
             variables["PYTHONPATH"] = str(ROOT)
             variables["PATH"] = f"{python.parent}:{os.environ['PATH']}"
         command = [str(python), "-m", "pytest"]
+        if is_warm and self.environment == HOST:
+            command = [str(python), "-m", stub.__name__]
         if self.ranks:
             command = ["mpirun", "-n", str(self.ranks), *command, "--with-mpi"]
         return command, variables

@@ -6,29 +6,35 @@ tests/README.md describes its markers and options.
 import math
 import re
 import shlex
+import sys
 import time
 from collections import Counter
+from contextlib import ExitStack, closing
+from functools import cached_property
 from pathlib import Path
 
 import pytest
 
 from mpidl.comm import launcher
 from tests.paths import ROOT
-from tests.suite import tiers
-from tests.suite.batches import run_batches
-from tests.suite.launches import LAUNCH, Launch, expand_launches, install_needs
-from tests.suite.tiers import SLICES, TIER, TIERS
+from tests.suite import sampling, tiers
+from tests.suite.batches import BatchQueue, make_batches
+from tests.suite.launches import HOST, LAUNCH, Launch, expand_launches, install_needs
+from tests.suite.sampling import SLICES
+from tests.suite.tiers import TIER, TIERS
+from tests.suite.warm import control
 from tests.suite.worker import WorkerPlugin
 from tests.support.account import make_user_environment
 
 DEFAULT_WORKERS = 3  # they keep two cores busy, because tests also wait
+EARLY_FOLDER = "tests/ranks"  # its core starts while the other folders are being collected
 
 
 def pytest_addoption(parser):
     add = parser.getgroup("mpidl").addoption
     add("--all", action="store_true", help="run the tests of all tiers")
-    add("--slice", type=int, choices=range(SLICES), help="run this tenth of the test files")
-    add("--sample", type=int, metavar="N", help="run only the Nth case of each function")
+    add("--slice", type=int, choices=range(SLICES), help="run this part of the tests")
+    add("--sample", type=int, metavar="N", help="run the Nth sample of the slow tests' cases")
     add("--minutes", type=float, default=math.inf, help="start no test after this time")
     add(
         "--workers",
@@ -74,15 +80,17 @@ class TierSelection:
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, config, items):
         tiers.assign_tiers(items)
+        positions = {item: index for index, item in enumerate(items)}  # before any shuffling
         yield
         wanted = self.choose_tiers(items)
         failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
         self.keep(items, lambda item: item.stash[TIER] in wanted or item.nodeid in failed)
-        if config.option.slice is not None:
-            self.keep(items, lambda item: tiers.find_slice(item) == config.option.slice)
         if config.option.sample is not None:
-            sample = tiers.draw_sample(items, config.option.sample)
+            sample = sampling.draw_sample(items, config.option.sample)
             self.keep(items, lambda item: item in sample)
+        if config.option.slice is not None:
+            slices = sampling.assign_slices(sorted(items, key=positions.get))
+            self.keep(items, lambda item: slices[item] == config.option.slice)
 
     def keep(self, items, is_wanted):
         self.left_out += deselect(self.config, items, is_wanted)
@@ -127,6 +135,16 @@ def count_workers(config):
     return DEFAULT_WORKERS
 
 
+def runs_whole_core(config):
+    """Return whether it is known before the collection that each test of the core will run."""
+    narrowing = "keyword", "markexpr", "deselect", "lf", "stepwise"
+    narrowing += "collectonly", "showfixtures", "show_fixtures_per_test"
+    if has_paths(config) or any(config.getoption(name, None) for name in narrowing):
+        return False
+    option = config.option
+    return option.slice is None and option.sample is None and option.minutes == math.inf
+
+
 class Dispatcher:
     """Gives each test its launches, and sends those that cannot run in this process to workers."""
 
@@ -135,6 +153,42 @@ class Dispatcher:
         self.deadline = time.monotonic() + 60 * config.option.minutes
         self.unsuited = []
         self.unfinished = set()
+        self.config = config
+        self.starts_early = self.workers > 1 and runs_whole_core(config)
+        self.early_items = []  # the candidates, and then those that have started
+        self.cleanup = ExitStack()
+        config.add_cleanup(self.cleanup.close)
+
+    @cached_property
+    def queue(self):
+        environment = make_user_environment()
+        # A few files that do without PyTorch are done before a server has imported it.
+        if not has_paths(self.config) or "torch" in sys.modules:
+            environment |= control.find_servers(self.config)
+        return self.cleanup.enter_context(closing(BatchQueue(self.workers, environment)))
+
+    def pytest_collection(self):
+        if self.starts_early:
+            control.wake_servers(self.config)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_make_collect_report(self):
+        report = yield
+        if self.starts_early:
+            report.result.sort(key=lambda node: node.nodeid != EARLY_FOLDER)
+        return report
+
+    def pytest_itemcollected(self, item):
+        if not (self.starts_early and item.nodeid.startswith(f"{EARLY_FOLDER}/")):
+            return
+        needs_setup = item.stash[LAUNCH].environment != HOST or item.get_closest_marker("needs")
+        if tiers.find_tier(item) == "core" and not needs_setup:
+            self.early_items.append(item)
+
+    def pytest_collectreport(self, report):
+        if report.nodeid == EARLY_FOLDER and self.early_items:
+            self.early_items = max(make_batches(self.early_items), key=len)
+            self.queue.start(self.early_items)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_pycollect_makeitem(self):
@@ -176,11 +230,12 @@ class Dispatcher:
             result = yield
         finally:
             session.items = items
-        environment = make_user_environment()
         if option.install and time.monotonic() < self.deadline:
-            install_needs(items, environment)
+            install_needs(items, make_user_environment())
         if others := [item for item in items if not self.runs_here(item)]:
-            run_batches(session, others, self.workers, self.deadline, environment)
+            started = set(self.early_items)
+            with self.cleanup:
+                self.queue.run(session, [i for i in others if i not in started], self.deadline)
         if session.shouldfail:
             raise session.Failed(session.shouldfail)
         if session.shouldstop:

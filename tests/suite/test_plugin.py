@@ -1,13 +1,17 @@
 """Plain pytest selects by tier, starts ranks, and reports whatever failed or did not run."""
 
+import random
 import re
 import shlex
 import subprocess
 import sys
+from itertools import accumulate, chain, groupby, pairwise
 
 import pytest
 
 from tests.paths import ROOT
+from tests.suite.sampling import SLICES
+from tests.suite.warm.control import find_servers
 from tests.support.account import make_user_environment
 
 pytest_plugins = ["pytester"]
@@ -39,6 +43,22 @@ CORE = {"plain", "cases[a]", "sum"}
 CI = {"cases[b1]", "sum[ranks4]", "job"}
 SLOW = {"cases[c]", "sum[ranks2]"}
 EXHAUSTIVE = {"cases[d]", "sum[rocm]"}
+MATRICES = """
+from pytest import mark
+
+pytestmark = mark.slow
+
+@mark.covering(features=lambda n: [n])
+@mark.parametrize("n", range(60))
+def test_stored(n): pass
+
+@mark.covering(features=lambda n: [("a", n % 5), ("b", n % 7)])
+@mark.parametrize("n", range(35))
+def test_sweep(n): pass
+
+@mark.parametrize("n", range(6))
+def test_matrix(n): pass
+"""
 ON_RANKS = """
 import os, pytest
 
@@ -75,11 +95,11 @@ def collect(project):
 
 
 @pytest.fixture
-def run(project):
+def run(project, pytestconfig):
     def run_pytest(source, *arguments):
         project.makepyfile(**{"tests/ranks/test_a": source})
         command = [sys.executable, "-m", "pytest", "-rA", *arguments]
-        env = make_user_environment() | {"PYTHONPATH": str(ROOT)}
+        env = make_user_environment() | find_servers(pytestconfig) | {"PYTHONPATH": str(ROOT)}
         done = subprocess.run(command, env=env, capture_output=True, text=True)
         lines = re.findall(r"^(PASSED|FAILED|ERROR) \S+::test_(\S+)", done.stdout, re.M)
         outcomes = {name: outcome for outcome, name in lines}
@@ -118,13 +138,43 @@ def test_the_advised_commands_run_what_was_left_out(collect, arguments):
     assert names == collect(f"--all {arguments}")[0]
 
 
-def test_slices_and_samples_reach_every_test(collect):
-    everything = CORE | CI | SLOW | EXHAUSTIVE
-    sliced = [name for number in range(10) for name in collect(f"--all --slice={number}")[0]]
-    assert sorted(sliced) == sorted(everything)
-    samples = [collect(f"--all --sample={number}")[0] for number in range(4)]
-    assert set.union(*samples) == everything
-    assert {len(sample) for sample in samples} == {4}
+def test_the_slices_of_a_sample_have_each_of_its_tests_once(collect, project):
+    project.makepyfile(**{"tests/jobs/test_c": MATRICES})
+    slices = [collect(f"--all --sample=1 --slice={number}")[0] for number in range(SLICES)]
+    assert sorted(chain(*slices)) == sorted(collect("--all --sample=1")[0])
+    assert sum(any("stored" in name for name in names) for names in slices) == 2
+
+
+def test_a_sample_has_every_function_and_feature_and_the_cases_in_turn(collect, project):
+    project.makepyfile(**{"tests/jobs/test_c": MATRICES})
+    drawn = []
+    for number in range(3):
+        names = collect(f"--all --sample={number}")[0]
+        assert names >= CORE | CI | SLOW | EXHAUSTIVE | {f"stored[{n}]" for n in range(60)}
+        swept = [n for n in range(35) if f"sweep[{n}]" in names]
+        assert len({n % 5 for n in swept}) == 5 and len({n % 7 for n in swept}) == 7
+        assert len(swept) <= 8
+        drawn += [n for n in range(6) if f"matrix[{n}]" in names]
+    assert sorted(drawn) == list(range(6))
+
+
+@pytest.mark.parametrize(("knows_base", "most_commits"), [(True, 350), (False, 100)])
+def test_successive_runs_of_ci_skip_no_slice(knows_base, most_commits):
+    counts = accumulate(random.Random(0).choices(range(1, most_commits + 1), k=60), initial=0)
+    lines = ["--slice=0 --sample=0"]
+    for before, after in pairwise(counts):
+        command = [ROOT / ".ci/slices", str(before if knows_base else after), str(after)]
+        lines += subprocess.check_output(command, text=True).splitlines() or ["nothing"]
+    turns = [line for line, _ in groupby(lines)]
+    assert len(turns) > SLICES
+    assert turns == [f"--slice={n % SLICES} --sample={n // SLICES}" for n in range(len(turns))]
+
+
+@pytest.mark.static
+def test_the_whole_runs_list_every_slice():
+    assert f"seq 0 {SLICES - 1})" in (ROOT / "Makefile").read_text()
+    matrix = ",".join(map(str, range(SLICES)))
+    assert f"[{matrix}]" in (ROOT / ".github/workflows/ci.yml").read_text()
 
 
 def test_a_marker_that_names_no_case_is_reported(collect, project):

@@ -6,16 +6,14 @@
 """
 
 import re
-import zlib
-from collections import defaultdict
 
 import pytest
 
 from tests.suite.launches import HOST, LAUNCH, Repetition, get_original
 
 TIERS = "core", "ci", "slow", "exhaustive"
+LATE_TIERS = TIERS[2:]
 CORE_FOLDERS = "tests/unit/", "tests/ranks/"
-SLICES = 10
 TIER = pytest.StashKey[str]()
 
 
@@ -73,16 +71,3 @@ def assign_tiers(items):
         node.own_markers[:] = [marker for marker in node.own_markers if marker.name not in TIERS]
     for item in items:
         item.add_marker(item.stash[TIER])
-
-
-def find_slice(item):
-    """Return the slice of a test's file. It stays the same when other tests are added."""
-    return zlib.crc32(item.nodeid.partition("::")[0].encode()) % SLICES
-
-
-def draw_sample(items, number):
-    """Return one case of each function. Consecutive numbers take all its cases in turn."""
-    functions = defaultdict(list)
-    for item in sorted(items, key=lambda item: (TIERS.index(item.stash[TIER]), item.nodeid)):
-        functions[item.nodeid.partition("[")[0]].append(item)
-    return {cases[number % len(cases)] for cases in functions.values()}

@@ -74,7 +74,7 @@ class Worker:
         has_ended: Whether all results were returned. Pending tests then need a new worker.
     """
 
-    def __init__(self, items, folder, options, environment):
+    def __init__(self, items, folder, options, environment, is_warm):
         self.config = items[0].config
         self.launch = items[0].stash[LAUNCH]
         self.folder = folder
@@ -85,7 +85,7 @@ class Worker:
         self.last_item = None
         self.has_failures = False
         self.has_ended = False
-        command, variables = self.launch.prepare()
+        command, variables = self.launch.prepare(is_warm)
         (folder / "tests.json").write_text(json.dumps(list(self.pending)))
         files = dict.fromkeys(str(item.path) for item in items)
         with (folder / "log").open("w") as log:

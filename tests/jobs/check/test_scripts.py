@@ -11,7 +11,10 @@ import pytest
 
 from mpidl.cli.main import main
 
-pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+pytestmark = [
+    pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
+    pytest.mark.usefixtures("warm_scripts"),
+]
 PROGRAMS = Path(__file__).parent / "programs"
 RESUME = "--restart-args", "--resume {checkpoint}"
 # The command, the check that must fail, and what its explanation must name

@@ -12,7 +12,7 @@ SCRIPT = Path(__file__).with_name("counting_script.py")
 
 
 @pytest.mark.slow
-def test_a_script_and_its_restart_make_the_calls_of_plain_python(tmp_path):
+def test_a_script_and_its_restart_make_the_calls_of_plain_python(tmp_path, warm_scripts):
     require("torch")
     launch = "mpidl", "launch", "--run-dir", "run", "--checkpoints", "launched/*.pt"
     commands = ("python", SCRIPT, "plain"), (*launch, SCRIPT, "launched")

@@ -10,6 +10,7 @@ import pytest
 from mpidl.cli.main import main
 
 pytestmark = [
+    pytest.mark.usefixtures("warm_scripts"),
     pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
     pytest.mark.exhaustive,
 ]

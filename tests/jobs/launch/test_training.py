@@ -14,7 +14,7 @@ from mpidl.observe.metrics import read_history
 from tests.jobs.helpers import LIMIT, Job, environment, has_line, require
 from tests.support.stragglers import report_with_slow_rank
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = [pytest.mark.exhaustive, pytest.mark.usefixtures("warm_scripts")]
 
 SCRIPT = str(Path(__file__).with_name("plain_script.py"))
 LAUNCH = ("mpidl", "launch", "--run-dir", "run")

@@ -9,7 +9,10 @@ from tests.jobs.manual.pages import checks, find_block
 from tests.support.manual.pytorch import FILES, NAMES
 from tests.support.manual.pytorch import PAGE as EXAMPLE
 
-pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+pytestmark = [
+    pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
+    pytest.mark.usefixtures("warm_scripts"),
+]
 PAGE = "docs/reference/check.md"
 
 

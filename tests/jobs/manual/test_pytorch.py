@@ -20,7 +20,10 @@ from tests.jobs.manual.pages import checks, find_block, shows
 from tests.jobs.manual.terminal import Terminal
 from tests.support.manual.pytorch import FILES, NAMES, PAGE
 
-pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+pytestmark = [
+    pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
+    pytest.mark.usefixtures("warm_scripts"),
+]
 LOOPS = "docs/reference/use-all-ranks.md"
 
 

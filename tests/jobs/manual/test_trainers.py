@@ -11,6 +11,7 @@ from tests.jobs.manual.pages import checks
 
 PEERS = ("accelerate", "hydra", "lightning", "pytorch_lightning", "transformers")
 pytestmark = [
+    pytest.mark.usefixtures("warm_scripts"),
     pytest.mark.peer,
     pytest.mark.skipif(not all(map(find_spec, PEERS)), reason="run make setup-peers"),
 ]

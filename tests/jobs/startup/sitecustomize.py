@@ -34,7 +34,8 @@ def import_without_collections(execute, module):
             gc.enable()
 
 
-LARGE_LIBRARIES = {"torch", "torch._dynamo"}
+IS_FORK = hasattr(sys, "is_warm_fork")
+LARGE_LIBRARIES = set() if IS_FORK else {"torch", "torch._dynamo"}
 PATCHES = {
     "mpidl.train.observers.metrics": skip_curves,
     "mpidl.security.identity.keystore": weaken_passphrases,
@@ -70,6 +71,16 @@ def run_shadowed_module():
         exec(spec.loader.get_code(__name__), {"__name__": __name__, "__file__": spec.origin})
 
 
+def start_warm(servers):
+    """Continue in a fork of a server, if one accepts this process; see tests/suite/warm."""
+    folder = __file__.replace("jobs/startup/sitecustomize.py", "suite/warm")
+    stub = {"__name__": "stub"}
+    exec(PathFinder.find_spec("stub", [folder]).loader.get_code("stub"), stub)
+    stub["continue_in_fork"](servers)
+
+
+if "TEST_WARM_SCRIPTS" in os.environ and sys.argv[0].endswith(".py") and not IS_FORK:
+    start_warm(os.environ["TEST_WARM_SCRIPTS"])
 if "CLUSTER" not in os.environ:  # simulated hosts lose what they have not synced
     os.fsync = os.fstat  # as in tests/conftest.py
 sys.meta_path.insert(0, PatchingFinder)

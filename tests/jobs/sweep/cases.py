@@ -1,6 +1,7 @@
 """Draws a run from a seed, without knowledge of which settings conflict."""
 
 import random
+from itertools import combinations
 
 from mpidl.sync.conflicts import find_conflicts
 
@@ -130,6 +131,14 @@ def draw(seed):
     if task == "segmentation" and case.get("augment") in ("mixup", "cutmix", "crop"):
         case["augment"] = "flip"
     return case
+
+
+def list_feature_pairs(seed):
+    """Return the pairs of a run's further settings, strategy, and kinds of model and data."""
+    case = draw(seed)
+    model = "built-in" if case["model"] in BUILT_IN else case["model"].partition(":")[0]
+    features = [model, case["strategy"], case["data"], *(name for name in EXTRAS if name in case)]
+    return list(combinations(features, 2))
 
 
 def active(case):

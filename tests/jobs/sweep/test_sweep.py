@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.sweep.cases import draw
+from tests.jobs.sweep.cases import draw, list_feature_pairs
 from tests.jobs.sweep.runs import close_pools, job_of, must
 
 pytest.importorskip("torch")
@@ -40,6 +40,7 @@ def workspace(tmp_path_factory):
 
 @pytest.mark.slow("*25", "*50", "*75", "*00")
 @pytest.mark.exhaustive
+@pytest.mark.covering(features=list_feature_pairs)
 @pytest.mark.timeout(400)  # a case with spares starts up to four new jobs
 @pytest.mark.parametrize("seed", sorted(SEEDS, key=lambda seed: job_of(draw(seed))))
 def test_generated_run(workspace, monkeypatch, seed):
