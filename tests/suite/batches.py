@@ -19,9 +19,10 @@ from tests.suite.worker import Worker, make_report
 
 # The kinds of tests that share a process, in starting order, and the most cases in a batch
 BATCH_SIZES = {"slurm": 1000, "jobs": 200, "other": 600, "ranks": 800, "peer": 300, "unit": 2800}
-# More unit tests are cut at these fractions. The two large batches keep the cores busy while the
-# other kinds wait for their processes, and the small ones come last, so that all end together.
-UNIT_CUTS = 0, 0.38, 0.74, 0.9, 1
+# More unit tests are cut at these fractions, and start in reverse order; `torch` and `train` cost
+# the most. Two long batches keep the cores busy while the other kinds wait for their processes, and
+# two short ones come last, so that all workers end together.
+UNIT_CUTS = 0, 0.22, 0.4, 0.85, 1
 OVERTIME_SECONDS = 240  # after --minutes, for the tests that are running
 
 
@@ -48,7 +49,7 @@ def make_batches(items):
     for (kind, *_), group in groups.items():
         count = math.ceil(len(group) / BATCH_SIZES[kind])
         if kind == "unit" and count > 1:
-            parts = cut(group, UNIT_CUTS)
+            parts = cut(group, UNIT_CUTS)[::-1]
             first += parts[:2]
             batches += parts[2:]
         else:
