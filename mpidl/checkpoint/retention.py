@@ -172,7 +172,7 @@ def keep_former(path: Path) -> None:
 def _link(path: Path, name: Path) -> None:
     """Hard-link a checkpoint atomically, or copy it if the file system has no hard links."""
     if (signature := signature_path(path)).is_file():
-        shutil.copyfile(signature, signature_path(name))  # each may be signed anew
+        sync(shutil.copyfile(signature, signature_path(name)))  # each may be signed anew
     partial = partial_path(name)
     partial.unlink(missing_ok=True)
     try:
@@ -180,7 +180,7 @@ def _link(path: Path, name: Path) -> None:
     except OSError as error:
         if outage_code(error):
             raise
-        shutil.copyfile(path, partial)
+        sync(shutil.copyfile(path, partial))
     partial.replace(name)
     partial.unlink(missing_ok=True)  # renaming does nothing if both are links to one file
 

@@ -140,13 +140,13 @@ def partial_path(path: Path) -> Path:
 
 
 def publish(partial: Path, final: Path, *, is_repeatable: bool = True) -> None:
-    """Fsync a complete file or directory and rename it.
+    """Fsync a complete file, or a directory with its content, and rename it.
 
     Args:
         is_repeatable: Whether the caller can write the file again if it exists. If not, an outage
             after the rename is only a warning.
     """
-    sync(partial)
+    sync_tree(partial)
     partial.replace(final)
     with _after_naming(final, is_repeatable):
         sync(final.parent)
@@ -188,6 +188,15 @@ def sync(path: Path) -> None:
         os.fsync(handle)
     finally:
         os.close(handle)
+
+
+def sync_tree(path: Path) -> None:
+    """Fsync a file, or a directory and all that it contains. Symbolic links in it are skipped."""
+    if path.is_dir():
+        for child in path.iterdir():
+            if not child.is_symlink():
+                sync_tree(child)
+    sync(path)
 
 
 def check_folder(path: Path) -> None:

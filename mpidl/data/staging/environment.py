@@ -23,7 +23,7 @@ from mpidl.data.staging.store import UNPACKED, Original, hold_lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError, PlatformError, os_remedy
-from mpidl.files import partial_path, publish, sharedfs, sync
+from mpidl.files import partial_path, publish, sharedfs
 
 PACK, DIGEST = "environment.tar", "sha256"
 _SCRIPT = 1 << 20  # bytes: larger files in bin/ are programs
@@ -128,7 +128,6 @@ def _pack_or_wait(prefix: Path, folder: Path) -> None:
             exclude += ["--exclude=./pkgs", "--exclude=./envs"]
         _tar("--create", "--file", str(partial / PACK), *exclude, "-C", str(prefix), ".")
         (partial / DIGEST).write_text(_sha256(partial / PACK))
-        sync(partial / PACK)
         publish(partial, folder)
     except BaseException as error:
         shutil.rmtree(partial, ignore_errors=True)

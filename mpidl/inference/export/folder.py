@@ -15,7 +15,7 @@ from mpidl.comm.context import Context
 from mpidl.data.admission import DataAccess
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.extras import load_extra
-from mpidl.files import partial_path, publish, writing
+from mpidl.files import partial_path, publish, sync, sync_tree, writing
 from mpidl.inference.export.formats import AUTO, EXPORTERS, SHARD_MIB, Exporter, FolderLayout
 from mpidl.inference.export.preprocessing import list_outer_parts
 from mpidl.inference.predict import Predictor
@@ -159,11 +159,15 @@ class HuggingFaceFolder(Exporter):
                 if not self.path.exists():
                     publish(partial, self.path)
                     return
+                sync_tree(partial)  # before the previous export is deleted
+                written = [path.relative_to(partial) for path in (*partial.rglob("*"), partial)]
                 for pattern in _STALE if (partial / CONFIG).exists() else ():
                     for stale in self.path.glob(pattern):
                         stale.unlink()
                 # Other files of the folder stay.
                 shutil.copytree(partial, self.path, copy_function=shutil.move, dirs_exist_ok=True)
+                for name in written:  # files too, since a move into a mount point copies them
+                    sync(self.path / name)
         except (ValueError, TypeError, NotImplementedError) as error:  # of transformers or PEFT
             remedy = "export the whole module to a .safetensors file"
             what = f"the model cannot be exported: {error}"

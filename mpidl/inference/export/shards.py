@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 
-from mpidl.files import sync
 from mpidl.files.weight_index import INDEX
 from mpidl.nn.torch.tensors import host_bytes
 
@@ -65,8 +64,6 @@ def write_shards(
             output.seek(offset)
             output.write(host_bytes(tensor).data)
     assert not places, list(places)
-    for file in files:
-        sync(folder / file)
     return count
 
 

@@ -3,7 +3,6 @@
 import errno
 import os
 import random
-import shutil
 import sys
 from contextlib import suppress
 from functools import partial
@@ -18,6 +17,7 @@ from mpidl.data import FieldPart, ShardWriter
 from mpidl.data.prepare.growing import journal, ledger, spool
 from mpidl.errors import DataError, MpidlError
 from tests.support.data.simulations import DIRECT, Simulation, read_dataset
+from tests.support.power_cuts import cuts  # noqa: F401
 from tests.support.raising import raises
 from tests.support.thread_ranks import on_ranks
 
@@ -30,40 +30,33 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-class PowerCuts:
-    """Copies the dataset before some of its changes, without the unsynced bytes of new files."""
+class DrawnCuts:
+    """Copies the dataset before some of its changes, without the unsynced bytes of its files."""
 
-    def __init__(self, rng, patch):
+    def __init__(self, cuts, rng, patch):
         self.step = 0
         self.copies = {}
+        self._cuts = cuts
         self._rng = rng
-        self._synced = {}
-        patch.setattr(os, "fsync", self._sync)
         for name in ("save_writer_record", "move", "save_manifest"):
             patch.setattr(ledger, name, partial(self._change, getattr(ledger, name)))
 
-    def _sync(self, descriptor):
-        name = Path(f"/proc/self/fd/{descriptor}").readlink().name
-        self._synced[name] = os.fstat(descriptor).st_size
-
     def _change(self, function, *arguments):
         if self.step >= 3 and len(self.copies) < 2 and self._rng.random() < 0.3:
-            copy = shutil.copytree(SET, Path(f"cut-{len(self.copies)}"))
+            copy = self._cuts.copy(SET, Path(f"cut-{len(self.copies)}"), keeps_names=True)
             self.copies[copy] = self.step
-            for path in copy.glob(".writing/*-*"):
-                os.truncate(path, min(path.stat().st_size, self._synced.get(path.name, 0)))
         return function(*arguments)
 
 
 @pytest.mark.ci(*map(str, range(DIRECT + 2, DIRECT + 8)))
 @pytest.mark.parametrize("seed", [*range(8), *range(DIRECT + 2, DIRECT + 8)])
-def test_a_simulation_outlasts_exits_and_power_cuts(seed, monkeypatch):
+def test_a_simulation_outlasts_exits_and_power_cuts(seed, cuts, monkeypatch):
     rng = random.Random(seed)
     simulation = Simulation(seed)
     last = rng.randrange(5, simulation.steps)
 
     def after_step(step):
-        cuts.step = step
+        drawn.step = step
         if step == last:
             sys.exit(0)
 
@@ -72,15 +65,15 @@ def test_a_simulation_outlasts_exits_and_power_cuts(seed, monkeypatch):
 
     with simulation.small_limits():
         with monkeypatch.context() as patch, pytest.raises(SystemExit):
-            cuts = PowerCuts(rng, patch)
+            drawn = DrawnCuts(cuts, rng, patch)
             on_ranks(1 + seed % 8 // 2, partial(simulation.run, SET, after_step=after_step), seed)
         simulation.check(SET, committed(last))
-        for copy, step in cuts.copies.items():
+        for copy, step in drawn.copies.items():
             with ShardWriter(copy, append=True) as writer:
                 resumed = writer.resume()["step"]
             assert resumed in (committed(step), committed(step + 1))
             simulation.check(copy, resumed)
-        folder = rng.choice([SET, *cuts.copies])
+        folder = rng.choice([SET, *drawn.copies])
         on_ranks(rng.randint(1, 3), partial(simulation.run, folder), seed)
         simulation.check_finished(folder)
 
