@@ -72,7 +72,7 @@ def send(buffer: Any, dest: int, *, comm: Ranks, tag: int = 0) -> None:
     buffer = checks.flatten(buffer, "send", "", writable=False)
     wire_tag = peer_tag(dest, tag, group, "send")
     call = CollectiveCall("send", buffer, f"to {dest}")
-    with group.exchanging(int(dest), call), host_view(buffer, group.gpu_aware) as host:
+    with group.exchanging(int(dest), call, wire_tag), host_view(buffer, group.gpu_aware) as host:
         for start, stop in segments((0, host.size), transport.MAX_COUNT):
             group.comm.Send(as_wire(host[start:stop]), dest, wire_tag)
 
@@ -93,20 +93,24 @@ def recv(buffer: Any, source: int, *, comm: Ranks, tag: int = 0) -> None:
     buffer = checks.flatten(buffer, "recv", "")
     wire_tag = peer_tag(source, tag, group, "recv")
     call = CollectiveCall("recv", buffer, f"from {source}")
-    with group.exchanging(int(source), call), host_view(buffer, group.gpu_aware) as host:
+    with group.exchanging(int(source), call, wire_tag), host_view(buffer, group.gpu_aware) as host:
         for start, stop in segments((0, host.size), transport.MAX_COUNT):
             _receive(host[start:stop], source, group, wire_tag)
+    if buffer.size:
+        group.count_message("received", source, wire_tag)
 
 
 def peer_tag(peer: int, tag: int, group: Group, what: str) -> int:
-    """Validate the peer and tag of a point-to-point message, and return the MPI tag."""
+    """Validate and count a "send" or "recv" that is about to begin, and return its MPI tag."""
     checks.peer(peer, group, what)
     if peer == group.rank:
         raise CollectiveError(
             f"the peer of {what} must be another rank, but rank {peer} is this rank itself",
             remedy="copy the array instead",
         )
-    return checks.wire_tag(tag, what)
+    wire_tag = checks.wire_tag(tag, what)
+    group.count_message(what, peer, wire_tag)
+    return wire_tag
 
 
 def _receive(host: Any, source: int, group: Group, tag: int) -> None:
@@ -527,10 +531,13 @@ def run_rounds(
     """
     group = get_group(comm)
     buffer = checks.flatten(buffer, what, name)
-    with group.exchanging(ANY_PEER, CollectiveCall(what, buffer, "", name)):
+    call = CollectiveCall(what, buffer, "", name)
+    tag = tag_of_call(buffer, call)
+    group.count_message("rounds", ANY_PEER, tag)
+    with group.exchanging(ANY_PEER, call, tag):
         is_staged = is_cupy(buffer) and not group.gpu_aware
         interpret = execute_through_host if is_staged else execute
-        interpret(rounds, buffer, group, tag=tag_of_call(buffer, group))
+        interpret(rounds, buffer, group, tag=tag)
 
 
 def _run_in_place(

@@ -7,13 +7,9 @@ ranks make the same call, and copies GPU arrays to the host if necessary.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
-from functools import cache
-from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 
 from mpidl.accelerator.array import TensorArray
@@ -25,16 +21,16 @@ from mpidl.collectives.group import Group
 from mpidl.collectives.reduction import FLOAT16, MEAN, NUMBERS, call_hash, is_half
 from mpidl.collectives.ring import for_devices, ring, sealed_ring, sendrecv_ring
 from mpidl.collectives.schedule import Algorithm
+from mpidl.collectives.tuning import TABLE_VERSION as TABLE_VERSION
+from mpidl.collectives.tuning import layout_key as layout_key
+from mpidl.collectives.tuning import load_table as load_table
+from mpidl.collectives.tuning import table_path as table_path
 from mpidl.comm import losses
 from mpidl.comm.activity import CollectiveCall
 from mpidl.comm.journal import ALGORITHM, algorithm_words, latest
 from mpidl.comm.polling import sleep_with_progress
 from mpidl.comm.transport import CHUNK, current_stream, host_view, in_chunks, is_device
-from mpidl.environment import TUNE
-from mpidl.errors import UNDECODABLE
-from mpidl.files.decoding import decode_json
 
-TABLE_VERSION = 1
 SHORT, LONG = 64 << 10, 1 << 20  # bytes
 # Over TCP, `doubling` is fastest below these bytes per node: for two ranks, where it sends no more
 # than a ring, and for more ranks, where the limit is about the product of latency and bandwidth.
@@ -42,43 +38,6 @@ TCP_PAIR, TCP_SHORT = 4 << 20, 32 << 10
 SMALL_RING = 16  # a ring of at most this many members is never replaced because of its latency
 # Bytes per member that a larger ring needs, if the member count is a power of two and otherwise
 RING_BLOCK, UNEVEN_RING_BLOCK = 512 << 10, 32 << 10
-
-
-def table_path() -> Path:
-    """Return the path of the tuning table: MPIDL_TUNE, or a file in the user's config folder."""
-    config = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
-    return Path(TUNE.value or f"{config}/mpidl/tune.json").expanduser()
-
-
-def layout_key(nodes: Sequence[int]) -> str:
-    """Return the tuning table's key for a rank placement: "RANKSxNODES"."""
-    return f"{len(nodes)}x{max(nodes) + 1}"
-
-
-class _Table(msgspec.Struct):
-    version: int
-    all_reduce: dict[str, list[tuple[int, str]]]
-    release: str = ""
-
-
-@cache
-def load_table(path: Path) -> dict[str, list[tuple[int, str]]]:
-    """Load the tuning table written by `mpidl tune`.
-
-    Returns:
-        {layout: [(bytes, algorithm), ...] ascending}; empty if the file is missing, invalid or has
-        another version.
-    """
-    try:
-        table = decode_json(path.read_bytes(), _Table)
-    except (OSError, *UNDECODABLE):
-        return {}
-    if table.version == TABLE_VERSION:
-        return table.all_reduce
-    from mpidl.migrations.opening import note_unread
-
-    note_unread("tuning table", table.version, table.release, str(path))
-    return {}
 
 
 def choose(
@@ -164,9 +123,8 @@ def algorithm_for(name: str, buffer: Any, group: Group, exact: bool = False) -> 
     half = is_half(buffer.dtype)
     shares = group.shares and not is_device(buffer)
     if name == "auto":
-        table = None if exact else load_table(table_path())
         properties = {"half": half, "shared": shares, "exact": exact, "tcp": group.piece > 0}
-        name = choose(buffer.nbytes, group.nodes, table=table, **properties)
+        name = choose(buffer.nbytes, group.nodes, table=group.tuning_table, **properties)
         if name == "native" and group.protected:
             name = "doubling"
     checks.encryptable(name, group)
@@ -323,13 +281,13 @@ def _run_plan(algorithm: Algorithm, host: Any, group: Group, op: str) -> None:
         plan = group.plan(for_devices(algorithm, host.itemsize), host.size)
     else:
         plan = group.plan(algorithm, host.size)
-    tag = tag_of_call(host, group)
+    tag = tag_of_call(host, group.call)
     execute(plan, host, group, op=op, tag=tag, blocking=algorithm is sendrecv_ring)
 
 
-def tag_of_call(host: Any, group: Group) -> int:
-    """Return the MPI tag for the group's current call on the buffer `host`."""
-    return message_tag(host.size, NUMBERS.get(host.dtype.num, 15), call_hash(group.call))
+def tag_of_call(host: Any, call: CollectiveCall | None) -> int:
+    """Return the MPI tag for a call on the buffer `host`."""
+    return message_tag(host.size, NUMBERS.get(host.dtype.num, 15), call_hash(call))
 
 
 def _divides(algorithm: Algorithm, dtype: np.dtype[Any], group: Group) -> bool:

@@ -15,8 +15,17 @@ from mpidl.accelerator.process import is_cupy, this_process
 from mpidl.collectives.placement import BackendSurvey, may_use_cupy
 from mpidl.collectives.plans import PLANS, PlanCache
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
+from mpidl.collectives.tuning import load_table, table_path
 from mpidl.comm import losses, mpi, objects, watchdog
-from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue, activities, watched
+from mpidl.comm.activity import (
+    CREATION,
+    Activity,
+    CollectiveCall,
+    DeviceQueue,
+    activities,
+    meeting_of,
+    watched,
+)
 from mpidl.comm.context import Context, get_communicator
 from mpidl.comm.device.nccl import CommunicatorKey
 from mpidl.comm.nodes import tcp
@@ -87,6 +96,15 @@ class _RankDevices(NamedTuple):
         return cls(has_device(), in_torch, *backend, may_use_cupy())
 
 
+class _RootSettings(NamedTuple):
+    """What all ranks of a new group take from its rank 0."""
+
+    name: str
+    number: int
+    guard: str
+    tuning_table: dict[str, list[tuple[int, str]]]
+
+
 # MPI's own registry of attributes is process-wide: groups of mpi4py communicators are freed by it.
 _keyval: int | None = None
 # The last communicator and its group: asking MPI for the attribute takes a microsecond.
@@ -123,6 +141,7 @@ class Group(Activity):
             other groups, and so needs its own NCCL communicator.
         mixed: Whether only some of the ranks used a GPU when the group was created.
         guard: "on", "off" or "auto": whether ranks compare their calls before communicating.
+        tuning_table: Rank 0's result of `load_table`.
         checks_overflow: Whether a float16 reduction that overflows raises an error.
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
@@ -134,11 +153,12 @@ class Group(Activity):
     def __init__(self, comm: MPITypes.Comm | Context, *, name: str = "world") -> None:
         mpi.initialize()
         comm = get_communicator(comm)
+        self.is_being_created = True
         super().__init__(comm, name)
         self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
         # For `repeat_tensor_sum`, by device and dtype
         self.tensor_sums: dict[tuple[object, object], TensorCommunicator] = {}
-        with self.during(CREATION):
+        with self.during(CREATION), meeting_of(comm, CREATION).during(CREATION):
             watchdog.watch_group(cast("MPITypes.Intracomm", comm))
             self._connect(comm)
         self.route: Route | None = None
@@ -149,7 +169,6 @@ class Group(Activity):
         self.is_in_step = False
         self._aware: bool | None = None
         self._is_queued = False  # whether device collectives return before they are complete
-        self.guard = GUARD.value
         self.checks_overflow = True
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
@@ -165,6 +184,7 @@ class Group(Activity):
         self.protected = is_protected(comm)
         self.requests = self.comm.requests if self.protected else MPI.Request
         self.nobody = MPI.PROC_NULL
+        self._adopt_root_settings()
         self.node_comm = self.comm.Split_type(MPI.COMM_TYPE_SHARED, self.rank)
         self.comms.append(self.node_comm)
         first = objects.bcast(self.node_comm, self.rank, int)
@@ -181,6 +201,19 @@ class Group(Activity):
         self.shares = bool(objects.largest(self.comm, self.shared is not None))
         kernels = self.shared is not None and self.shared.compiled
         self.fast = self.shared if self.node_count == 1 and kernels else None
+
+    def _adopt_root_settings(self) -> None:
+        """Take from rank 0 what selects the messages, since nodes have their own files.
+
+        The key is also rank 0's, because threads may create their groups in different orders.
+        """
+        table = load_table(table_path()) if self.rank == 0 and self.size > 1 else {}
+        local = _RootSettings(str(self.name), self.key[-1], GUARD.value, table)
+        root = objects.bcast(self.comm, local, _RootSettings)
+        self.key = root.name, tuple(self.world), root.number
+        self.is_being_created = False
+        self.guard = root.guard
+        self.tuning_table = root.tuning_table
 
     def _compare_devices(self, ranks: Iterable[_RankDevices]) -> None:
         *libraries, settled, able = zip(*ranks, strict=True)

@@ -112,12 +112,14 @@ SENDS = ("Sendrecv", "Isend")  # of the rounds of our own collectives
 # Process-wide, as MPI's communicators: the watchdog looks at all of them.
 _created: Counter[Any] = Counter()
 _activities: weakref.WeakSet[Activity] = weakref.WeakSet()
-_lock = threading.Lock()
+_meetings: dict[tuple[str, tuple[int, ...]], Activity] = {}
+_lock = threading.RLock()
 # The key and the final number of collectives of the activities that were forgotten last
 retired: deque[tuple[tuple[Any, ...], int]] = deque(maxlen=64)
 PROGRAM_ENDED = "its program has ended"
 CREATION = "making the group"  # the first collective of a group
 ANY_PEER = -1
+TAG_CLASSES = 61  # messages are counted by their tag modulo this, since tags may be unique
 
 
 class CollectiveCall(NamedTuple):
@@ -170,6 +172,10 @@ class Activity:
         peer: The rank that such an operation in progress waits for, or `ANY_PEER`; else None.
         is_direct: Whether it records the collectives that a program runs on its own communicator.
         may_mismatch: Whether its ranks may choose different transports, so that it needs a timeout.
+        is_synchronizing: Whether no rank can complete any of its calls before all have begun it.
+        is_meeting: Whether it is a result of `meeting_of`.
+        is_being_created: Whether the ranks may still have different values of `key`.
+        message_counts: See `count_message`.
     """
 
     queue: DeviceQueue | None = None
@@ -179,6 +185,9 @@ class Activity:
     peer: int | None = None
     is_direct = False
     may_mismatch = False
+    is_synchronizing = False
+    is_meeting = False
+    is_being_created = False
 
     def __init__(self, comm: MPITypes.Comm, name: str) -> None:
         self.name = name
@@ -186,12 +195,14 @@ class Activity:
         self.size = int(comm.Get_size())
         self.world = numbers_in_world(comm)
         same = (name, tuple(self.world))
-        _created[same] += 1
-        self.key: tuple[Any, ...] = (*same, _created[same])
+        with _lock:
+            _created[same] += 1
+            self.key: tuple[Any, ...] = (*same, _created[same])
+        self.message_counts: Counter[tuple[str, int, int]] = Counter()
         self.comms: list[Any] = []
         self.count = 0
         self.in_progress: tuple[str, Any, str, str] | None = None
-        self._open: list[_Recording] = []  # the calls of two threads may end in either order
+        self._open: list[OpenCall] = []  # the calls of two threads may end in either order
         with _lock:
             _activities.add(self)
 
@@ -210,23 +221,50 @@ class Activity:
             else (oldest.number, CollectiveCall(*oldest.call))
         )
 
-    def during(self, what: str, buffer: Any = None, op: str = "", name: str = "") -> _Recording:
+    def during(self, what: str, buffer: Any = None, op: str = "", name: str = "") -> OpenCall:
         """Return a context manager that records a collective; see `CollectiveCall`."""
-        return _Recording(self, CollectiveCall(what, buffer, op, name))
+        return OpenCall(self, CollectiveCall(what, buffer, op, name))
 
-    def recording(self, call: CollectiveCall) -> _Recording:
-        """Return a context manager that records `call`."""
-        return _Recording(self, call)
+    def recording(self, call: CollectiveCall) -> OpenCall:
+        """Return a context manager that records a call whose arguments determine its MPI tag."""
+        return _TaggedCall(self, call)
+
+    def count_message(self, event: str, peer: int, tag: int) -> None:
+        """Count a "send", "recv" or "rounds" before it begins, or a message as "received"."""
+        with _lock:
+            self.message_counts[event, int(peer), tag % TAG_CLASSES] += 1
+
+    def list_open_calls(self, all_reduce_thread: int | None) -> list[OpenCall]:
+        """Return the calls in progress on the host, the outermost first.
+
+        Args:
+            all_reduce_thread: The thread that is in `all_reduce`, whose fast paths make no record.
+        """
+        records = list(self._open)
+        fields = self.in_progress
+        if type(fields) is tuple and all_reduce_thread is not None:
+            record = _TaggedCall(self, CollectiveCall(*fields))
+            record.thread = all_reduce_thread
+            record.number = self.count - self.pairwise
+            records.append(record)
+        return records
 
     @contextmanager
-    def exchanging(self, peer: int, call: CollectiveCall) -> Iterator[None]:
-        """Record an operation with the rank `peer`, or `ANY_PEER`, that not all ranks join."""
+    def exchanging(self, peer: int, call: CollectiveCall, tag: int | None = None) -> Iterator[None]:
+        """Record an operation with the rank `peer`, or `ANY_PEER`, that not all ranks join.
+
+        Args:
+            tag: As passed to `count_message`, if the operation is the latest that was counted.
+        """
+        record = OpenCall(self, call, peer)
+        if tag is not None:
+            record.tag_class = tag % TAG_CLASSES
         self.pairwise += 1
         self.peer = peer
-        with _Recording(self, call, peer):
+        with record:
             yield
 
-    def queueing(self, call: CollectiveCall) -> _Recording:
+    def queueing(self, call: CollectiveCall) -> OpenCall:
         """Return a context manager that marks `call` as in progress until the GPU completes it."""
         return _Queueing(self, call)
 
@@ -234,13 +272,28 @@ class Activity:
         """Remove this communicator's record from the records that the watchdog checks."""
         with _lock:
             _activities.discard(self)
+            if self.is_meeting:  # after a failure, all ranks count from zero again
+                _meetings.pop(self.key, None)
+                return
         retired.append((self.key, self.count - self.pairwise))
 
 
-class _Recording:
-    """Context manager that records a call. `contextmanager` would add a microsecond."""
+class OpenCall:
+    """Context manager that records a call. `contextmanager` would add a microsecond.
 
-    __slots__ = ("activity", "begun", "call", "entry", "outer", "peer")
+    Attributes:
+        thread: Identifier of the calling thread.
+        number: How many collectives the rank has begun, including this one.
+        root: The rank that sends a broadcast.
+        tag_class: See `Activity.exchanging`.
+        is_tagged: See `Activity.recording`.
+    """
+
+    thread: int
+    number: int
+    root: int | None = None
+    tag_class: int | None = None
+    is_tagged = False
 
     def __init__(self, activity: Activity, call: CollectiveCall, peer: int | None = None) -> None:
         self.activity = activity
@@ -253,8 +306,10 @@ class _Recording:
             mpi.require_running()
         activity = self.activity
         is_outermost = activity.in_progress is None
-        activity._open.append(self)
+        self.thread = threading.get_ident()
         activity.count += 1
+        self.number = activity.count - activity.pairwise
+        activity._open.append(self)
         activity.in_progress = self.call
         if latest.journal is not None and is_outermost:
             self.outer = latest.entry
@@ -279,9 +334,11 @@ class _Recording:
             latest.entry = self.outer
 
 
-class _Queueing(_Recording):
-    __slots__ = ()
+class _TaggedCall(OpenCall):
+    is_tagged = True
 
+
+class _Queueing(OpenCall):
     def __exit__(self, kind: object, *error: object) -> None:
         queue = self.activity.queue
         if kind is not None or queue is None:
@@ -302,6 +359,21 @@ def numbers_in_world(comm: MPITypes.Comm) -> list[int]:
     members.Free()
     everyone.Free()
     return numbers
+
+
+def meeting_of(comm: MPITypes.Comm, name: str) -> Activity:
+    """Return the record for one kind of barrier among the ranks of `comm`. Not collective.
+
+    It lets the watchdog explain waits on a communicator of the program, and waits that have their
+    own timeout. The watchdog's timeout does not apply to them.
+    """
+    key = name, tuple(numbers_in_world(comm))
+    with _lock:
+        if key not in _meetings:
+            meeting = _meetings[key] = Activity(comm, name)
+            meeting.key = key
+            meeting.is_meeting = meeting.is_synchronizing = True
+        return _meetings[key]
 
 
 def activities() -> list[Activity]:
@@ -362,16 +434,21 @@ def _with_hook(hook: Callable[[str], None], method: Callable[..., Any]) -> Calla
     return call
 
 
-def recorded(comm: Any, what: str) -> AbstractContextManager[None]:
+def recorded(comm: Any, what: str, root: int | None = None) -> AbstractContextManager[None]:
     """Return a context manager that records an operation in the `Activity` of `comm`.
 
     It does nothing if `comm` was not wrapped by `watched`, or if another operation is already being
     recorded.
+
+    Args:
+        root: The rank that sends, if the operation is a broadcast.
     """
     activity: Activity | None = getattr(comm, "activity", None)
     if activity is None or activity.in_progress is not None:
         return nullcontext()
-    return activity.during(what)
+    record = activity.during(what)
+    record.root = root
+    return record
 
 
 def _recording(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -394,6 +471,7 @@ class RankActivity(NamedTuple):
         stack: Top of its stack, or `PROGRAM_ENDED`; "" if the rank has arrived at the collective.
         collectives: How many of the `begun` operations involve all ranks; -1 if it is not known.
         peer: See `Activity.peer`.
+        line: The line of the user's program, or "".
     """
 
     begun: int
@@ -401,27 +479,32 @@ class RankActivity(NamedTuple):
     stack: str
     collectives: int = -1
     peer: int | None = None
+    line: str = ""
 
 
-def find_abandoned(states: dict[int, RankActivity], size: int) -> Iterator[tuple[int, int]]:
+def find_abandoned(states: dict[int, RankActivity], group: Activity) -> Iterator[tuple[int, int]]:
     """Yield (waiting rank, ended rank) for each operation that cannot complete.
 
     A rank may well end after its part of a gather, or while two others exchange messages.
 
     Args:
-        states: The ranks of a group of `size` that have replied.
+        states: The ranks of the group that have replied.
     """
     ended = {rank: state for rank, state in states.items() if state.stack == PROGRAM_ENDED}
     if not ended:
         return
     first = min(ended, key=lambda rank: (ended[rank].collectives, rank))
     done = ended[first]
-    is_stuck = sum(rank in ended or bool(state.call) for rank, state in states.items()) == size
+    is_stuck = (
+        sum(rank in ended or bool(state.call) for rank, state in states.items()) == group.size
+    )
     for rank, state in states.items():
         if not state.call or rank == first:
             continue
         if state.peer is None:
-            if done.collectives < 0:
+            if group.is_meeting:
+                is_abandoned = state.collectives > done.collectives
+            elif done.collectives < 0:
                 is_abandoned = state.call == CREATION
             elif state.collectives == done.collectives:
                 is_abandoned = done.call not in ("", state.call)

@@ -79,19 +79,20 @@ def ends_process(limit: float) -> Iterator[None]:
         faulthandler.cancel_dump_traceback_later()
 
 
-def say_waiting(limit: float, who: str, kind: str) -> str:
+def say_waiting(limit: float, who: str, kind: str, call: str = "init") -> str:
     """Format the message for a start-up that is waiting for missing ranks.
 
     Args:
         limit: Seconds that this rank has waited.
         who: Description of the missing ranks.
         kind: "warning", or "error" if the job is being aborted.
+        call: The function that waits.
     """
     later = "the job ends" if kind == "error" else f"the job ends after {PATIENCE * limit:g} s"
     return (
         f"has waited for over {limit:g} s for {who}; {later}\n"
-        "  what to do: check the state and last output of those ranks; call init on all ranks, or "
-        "pass a communicator of the participating ranks (init(comm)); if they are only late, "
+        f"  what to do: check the state and last output of those ranks; call {call} on all ranks, "
+        "or pass a communicator of the participating ranks (comm=); if they are only late, "
         f"set a longer limit ({WATCHDOG.name}, in seconds; 0: none)"
     )
 

@@ -38,7 +38,7 @@ def bcast(comm: MPITypes.Intracomm, value: Any, kind: type[T], root: int = 0) ->
     is_root = comm.Get_rank() == root
     packed = pack(value) if is_root else b""
     length = np.array([len(packed)], np.int64)
-    with recorded(comm, "bcast"):
+    with recorded(comm, "bcast", root):
         comm.Bcast(length, root=root)
         raw = (
             np.frombuffer(packed, np.uint8) if is_root else np.empty(_checked(length[0]), np.uint8)

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Iterator
+from enum import IntEnum
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mpidl.comm import mpi
-from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting
-from mpidl.errors import LOST
+from mpidl.comm import mpi, objects
+from mpidl.comm.activity import meeting_of
+from mpidl.comm.hangs.stacks import ThreadStack, at_line
+from mpidl.comm.missing_ranks import DEADLOCK_REMEDY, NAMED, format_missing_ranks
+from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, PATIENCE, ends_process, say_waiting
+from mpidl.errors import LOST, CollectiveError
 from mpidl.log import logger
 
 if TYPE_CHECKING:
@@ -20,7 +25,14 @@ if TYPE_CHECKING:
 STAGGER = 2.0  # seconds between the reports of ranks 1, 2 to 3, 4 to 7, ... if rank 0 is missing
 FIRST_WARNING = 30.0  # seconds after which a first collective names its missing ranks
 PAUSE = 0.005  # polling interval in seconds
-NAMED = 20  # maximum number of ranks listed in a message
+
+
+class Purpose(IntEnum):
+    """What follows a rendezvous. The messages of different purposes would not match."""
+
+    CONTEXT = 0
+    GROUP = 1
+    STOP = 2
 
 
 class _Rendezvous:
@@ -31,16 +43,17 @@ class _Rendezvous:
     whether rank 0 has arrived.
 
     Attributes:
-        votes: After `poll`, the minimum of `vote` over the ranks.
+        votes: After `poll`, its first element is the minimum of `vote` over the ranks.
     """
 
-    def __init__(self, comm: MPITypes.Intracomm, vote: int = 0) -> None:
+    def __init__(self, comm: MPITypes.Intracomm, purpose: Purpose, vote: int = 0) -> None:
         MPI, size, rank = mpi.load(), comm.Get_size(), comm.Get_rank()
         layout = [1] * size, list(range(size)), MPI.BYTE
         self.rank = rank
+        self._comm = comm
         self._ones, self._arrived = np.ones(size, np.uint8), np.zeros(size, np.uint8)
         self._called = np.zeros(1, np.uint8)
-        self.votes = np.array([vote], np.int32)
+        self.votes = np.array([vote, purpose, -purpose], np.int32)
         self._requests = [
             comm.Iscatterv((self._ones, *layout) if rank == 0 else None, self._called, root=0),
             comm.Igatherv(self._ones[:1], (self._arrived, *layout) if rank == 0 else None, root=0),
@@ -48,12 +61,21 @@ class _Rendezvous:
         ]
 
     def poll(self) -> Iterator[float]:
-        """Yield the seconds waited so far, until all ranks have arrived."""
+        """Yield the seconds waited so far, until all ranks have arrived.
+
+        Raises:
+            CollectiveError: On all ranks, if they have come for different purposes.
+        """
         start = time.monotonic()
         while not mpi.load().Request.Testall(self._requests):
             waited = time.monotonic() - start
             yield waited
             time.sleep(0 if waited < PAUSE else PAUSE)
+        if self.votes[1] != -self.votes[2]:
+            places = objects.allgather(self._comm, f"is in {_name_call()}{_at_this_line()}", str)
+            lines = format_missing_ranks(dict(enumerate(places)))
+            what = "\n  ".join(["the ranks disagree on the collective", *lines])
+            raise CollectiveError(what, remedy=DEADLOCK_REMEDY, agreed=True)
 
     @property
     def report_delay(self) -> float:
@@ -63,13 +85,16 @@ class _Rendezvous:
     @property
     def missing(self) -> list[int]:
         """Ranks that this rank has not seen arrive."""
-        known = self._arrived if self.rank == 0 else self._called
-        return [int(rank) for rank in np.flatnonzero(known == 0)]
+        if self.rank:
+            return [] if self._requests[0].Test() else [0]
+        # MPI leaves the buffer of an incomplete gather undefined, but no other collective shows
+        # who has arrived. The result only chooses the names in a message.
+        return [int(rank) for rank in np.flatnonzero(self._arrived == 0)]
 
     @property
     def knows_best(self) -> bool:
         """Whether this rank should report missing ranks: it is rank 0, or rank 0 is missing."""
-        return self.rank == 0 or not self._called[0]
+        return self.rank == 0 or bool(self.missing)
 
 
 def barrier_at_start(comm: MPITypes.Intracomm, limit: float) -> None:
@@ -77,25 +102,29 @@ def barrier_at_start(comm: MPITypes.Intracomm, limit: float) -> None:
 
     Args:
         limit: Seconds after which missing ranks are reported. The job is aborted after `PATIENCE *
-            limit` seconds. If 0, return without waiting.
+            limit` seconds. 0 disables both, and may differ between the ranks.
     """
-    if comm.Get_size() == 1 or not limit:
+    if comm.Get_size() == 1:
         return
-    rendezvous = _Rendezvous(comm)
-    warned = False
-    longest = PATIENCE * limit + rendezvous.report_delay
-    for waited in rendezvous.poll():
-        if waited > limit and not warned:
-            warned = True
-            if rendezvous.knows_best and rendezvous.rank <= 1:
-                _say_missing(comm, rendezvous.missing, limit, "warning")
-        if waited > longest and rendezvous.knows_best:
-            _say_missing(comm, rendezvous.missing, PATIENCE * limit, "error")
-            with ends_process(ABORT_LIMIT):
-                comm.Abort(LOST)
+    limit = limit or math.inf
+    with meeting_of(comm, "rendezvous").during(_name_call()):
+        rendezvous = _Rendezvous(comm, Purpose.CONTEXT)
+        warned = False
+        longest = PATIENCE * limit + rendezvous.report_delay
+        for waited in rendezvous.poll():
+            if waited > limit and not warned:
+                warned = True
+                if rendezvous.knows_best and rendezvous.rank <= 1:
+                    _say_missing(comm, rendezvous.missing, limit, "warning")
+            if waited > longest and rendezvous.knows_best:
+                _say_missing(comm, rendezvous.missing, PATIENCE * limit, "error")
+                with ends_process(ABORT_LIMIT):
+                    comm.Abort(LOST)
 
 
-def await_first_collective(comm: MPITypes.Intracomm, timeout: float, *, is_watched: bool) -> bool:
+def await_first_collective(
+    comm: MPITypes.Intracomm, purpose: Purpose, timeout: float, *, is_watched: bool
+) -> bool:
     """Block until all ranks have arrived, and return whether all of them have a watchdog.
 
     A late rank cannot be told from one that has ended. Without a `timeout`, both get a warning.
@@ -103,13 +132,16 @@ def await_first_collective(comm: MPITypes.Intracomm, timeout: float, *, is_watch
     Args:
         is_watched: Whether this rank has a watchdog, which then reports the missing ranks.
     """
-    rendezvous = _Rendezvous(comm, is_watched)
+    rendezvous = _Rendezvous(comm, purpose, is_watched)
     limit = (timeout or FIRST_WARNING) + rendezvous.report_delay
+    if purpose is Purpose.STOP:  # it follows a step of a solver, and has no timeout
+        timeout = 0.0
+        limit = DEFAULT_LIMIT
     for waited in rendezvous.poll():
         if waited > limit and rendezvous.knows_best and not is_watched:
             text = (
                 f"the first collective has waited for over {limit:g} s for "
-                f"{_name_ranks(comm, rendezvous.missing)}, which may have ended\n"
+                f"{_name_ranks(comm, rendezvous.missing)}, which may have ended{_at_this_line()}\n"
                 "  what to do: call each collective on all ranks of its communicator"
             )
             if timeout:
@@ -123,8 +155,18 @@ def await_first_collective(comm: MPITypes.Intracomm, timeout: float, *, is_watch
 
 
 def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kind: str) -> None:
-    who = _name_ranks(comm, missing)
-    logger.notice(f"init {say_waiting(limit, who, kind)}", f"{kind} on rank {comm.Get_rank()}")
+    call = _name_call()
+    text = say_waiting(limit, _name_ranks(comm, missing) + _at_this_line(), kind, call)
+    logger.notice(f"{call} {text}", f"{kind} on rank {comm.Get_rank()}")
+
+
+def _name_call() -> str:
+    name = ThreadStack(sys._getframe()).entry_point
+    return "init" if name in ("", "main") else name
+
+
+def _at_this_line() -> str:
+    return at_line(ThreadStack(sys._getframe()).user_line)
 
 
 def _name_ranks(comm: MPITypes.Intracomm, missing: list[int]) -> str:

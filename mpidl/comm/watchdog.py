@@ -5,7 +5,8 @@ timeout, one waiting rank asks all other ranks of the group for their state. A b
 with its stack; a stopped or dead rank does not reply.
 
 A rank whose program has ended keeps replying until all have ended. Waiting ranks then check whether
-they wait for that rank, even if there is no timeout.
+they wait for that rank, even if there is no timeout. Deadlocks are also found without a timeout;
+see `mpidl.comm.hangs`.
 
 To keep the number of messages linear in the number of ranks, a rank must first get a lease (a
 temporary permission to ask) from a coordinator. The coordinator is rank 0, or another rank if rank
@@ -18,21 +19,16 @@ import _thread
 import math
 import os
 import signal
-import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from itertools import islice
 from typing import TYPE_CHECKING, Any
-
-import numpy as np
 
 from mpidl.comm import losses, mpi, objects, phases
 from mpidl.comm.activity import (
-    ANY_PEER,
-    PROGRAM_ENDED,
+    CREATION,
     Activity,
     CollectiveCall,
     RankActivity,
@@ -41,14 +37,36 @@ from mpidl.comm.activity import (
     find_activity,
     hash_key,
     numbers_in_world,
-    retired,
 )
 from mpidl.comm.destructors import has_pending_destructors, wait_after_destructors
+from mpidl.comm.hangs.inquiry import CallId, WaitInquiry
+from mpidl.comm.hangs.link import (
+    ANSWER,
+    ASK,
+    END,
+    GONE,
+    GRANT,
+    INQUIRY,
+    PROGRESS,
+    REPLIES,
+    REQUEST,
+    WAITS,
+    WatchdogLink,
+    list_coordinators,
+)
+from mpidl.comm.hangs.waits import RankWaits
 from mpidl.comm.journal import reports
-from mpidl.comm.missing_ranks import describe_ended_rank, find_missing_ranks, format_missing_ranks
+from mpidl.comm.missing_ranks import (
+    describe_activity,
+    describe_ended_rank,
+    describe_timeout,
+    find_missing_ranks,
+    format_missing_ranks,
+)
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
+from mpidl.comm.nodes.software import adopt_job_variables
 from mpidl.comm.protected import clone, is_protected, start_barrier
-from mpidl.comm.rendezvous import await_first_collective
+from mpidl.comm.rendezvous import Purpose, await_first_collective
 from mpidl.environment import WATCHDOG
 from mpidl.errors import LOST
 from mpidl.log import logger
@@ -62,21 +80,13 @@ PAUSE = 0.01  # seconds between two polls for a reply
 HELPER_POLL = 0.25  # seconds between two checks of a helper process
 LONGEST_GAP = 2.0  # seconds that count toward a timeout if this thread was not scheduled for longer
 MAX_WATCHDOGS = 8  # each keeps a thread and a communicator, and teams may change without end
-ASK, ANSWER, END, REQUEST, GRANT, PROGRESS, GONE = range(11, 18)  # message tags
-Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether it concerns ended ranks
+Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether it needs no timeout
 # Usually one. There are more if this rank's communicators overlap without containing each other.
 _watchdogs: list[Watchdog] = []
 _limit: Callable[[], float] | None = None  # the timeout, once `start` has set one
 _tick = 1.0  # seconds between checks
 _helper_limit: Callable[[], float] | None = None  # of the latest `start`, even on a single rank
 _awaited_helpers: list[Callable[[], str]] = []  # describe the processes that this rank waits for
-
-
-# The tag and the type of the reply to a query and to a request
-_REPLIES: dict[int, tuple[int, Any]] = {
-    ASK: (ANSWER, tuple[int, RankActivity]),
-    REQUEST: (GRANT, tuple[int, bool]),
-}
 
 
 def watch(comm: MPITypes.Intracomm) -> None:
@@ -88,7 +98,7 @@ def watch(comm: MPITypes.Intracomm) -> None:
         _cover(comm, world)
 
 
-def watch_group(comm: MPITypes.Intracomm) -> None:
+def watch_group(comm: MPITypes.Intracomm, purpose: Purpose = Purpose.GROUP) -> None:
     """Do as `watch` for a new group, which any thread may create without `init`. Collective.
 
     Another thread may have started a watchdog on only some ranks so far. The ranks therefore agree
@@ -98,8 +108,10 @@ def watch_group(comm: MPITypes.Intracomm) -> None:
         return
     if world := _find_watchable(comm):
         is_covered = any(thread.world >= world for thread in _watchdogs)
-        if await_first_collective(comm, _direct_timeout(), is_watched=is_covered):
+        if await_first_collective(comm, purpose, _direct_timeout(), is_watched=is_covered):
             return
+        timeout = objects.bcast(comm, os.fsencode(WATCHDOG.value), bytes)
+        adopt_job_variables({WATCHDOG.name: timeout})
         if objects.largest(comm, len(_watchdogs)) < MAX_WATCHDOGS:
             _add(Watchdog(clone(comm)))
 
@@ -157,6 +169,8 @@ def _direct_timeout() -> float:
 def _leave() -> None:
     """At exit, keep replying to queries until all watched ranks are ready to finalize MPI."""
     MPI = mpi.load()
+    for thread in _watchdogs:
+        thread._is_leaving = True
     try:
         barriers = [start_barrier(thread.comm) for thread in _watchdogs if thread.waits_at_exit]
         deadline = time.monotonic() + 4 * LEFT  # ranks that wait for this one report it earlier
@@ -281,16 +295,7 @@ def _has_completed(group: Activity, count: int) -> bool:
     return call is None or now != count
 
 
-def list_coordinators(size: int) -> list[int]:
-    """Return the ranks that may coordinate a timeout report: 0, size/2, size/4, 3 size/4, ...
-
-    The ranks are far apart, so that one failed node rarely has two of them.
-    """
-    fractions = (int(f"{index:08b}"[::-1], 2) for index in range(size.bit_length()))
-    return list(dict.fromkeys(size * fraction >> 8 for fraction in fractions))
-
-
-class Watchdog:
+class Watchdog(WatchdogLink):
     """A thread that detects stalled collectives; it checks at least once a second.
 
     Only this thread uses its communicator and its state. It reads the `Activity` records while
@@ -300,11 +305,9 @@ class Watchdog:
     """
 
     def __init__(self, comm: MPITypes.Intracomm) -> None:
-        self.comm = comm
-        self.rank = comm.Get_rank()
+        super().__init__(comm)
         self._ranks = {world: rank for rank, world in enumerate(numbers_in_world(comm))}
         self.world = set(self._ranks)
-        self.main = threading.main_thread().ident
         self._stopped = threading.Event()
         self._must_end = threading.Event()  # the thread, but not necessarily the checks
         self._next_check = 0.0  # without the thread
@@ -312,13 +315,15 @@ class Watchdog:
         self._process = os.getpid()
         self._since: dict[bytes, tuple[int, float]] = {}  # group -> its collective, and since when
         self._ended: set[bytes] = set()  # groups whose missing ranks were ended
-        self._sends: list[Any] = []
         self._query = 0  # number of the latest query or request; replies repeat it
         MPI = mpi.load()
         # The programs of a coupled job may have different thread levels.
         self.may_talk = objects.smallest(comm, MPI.Query_thread()) >= MPI.THREAD_MULTIPLE
+        self._may_abort = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
+        self._inquiry = WaitInquiry(MPI.COMM_WORLD.Get_rank(), self._clock, self._ask_all)
         self._ended_at = math.inf  # when this rank's program ended
         self._has_announced = False  # that its program has ended
+        self._is_leaving = False  # a later message might arrive after rank 0 has finalized MPI
         self._knows_of_end = False  # of any rank's program
         self._checked: dict[bytes, float] = {}  # group -> when it was checked for ended ranks
         self._suspects: dict[bytes, set[tuple[int, ...]]] = {}  # group -> result of that check
@@ -399,18 +404,36 @@ class Watchdog:
 
     def _check(self) -> None:
         if self.may_talk:
-            self._sends = [send for send in self._sends if not send[0].Test()]
+            self._test_sends()
             self._send_progress()
             self._answer()
             self._announce_end()
+        pending: list[CallId] = []
+        timeouts: dict[CallId, float] = {}  # of the calls for which this watchdog is responsible
         for group in activities():
             count, call = group.awaited()
-            if call is not None and not self._is_responsible(group):
-                continue
+            if call is not None:
+                pending.append((hash_key(group.key), count))
+                if not self._is_responsible(group):
+                    continue
             if self._stalled(group, count, call) and self._acquire(group, is_ending=False):
                 self._report(group, count, str(call))
-            elif self._knows_of_end:
+            elif self._knows_of_end and group.name != CREATION:  # the new group checks itself
                 self._check_abandoned(group)
+            if call is not None:
+                timeouts[pending[-1]] = self._timeout(group)
+        self._inquiry.observe(pending)
+        self._explain_waits(timeouts)
+
+    def _explain_waits(self, timeouts: dict[CallId, float]) -> None:
+        if losses.survivable():  # such a job continues without the ranks that time out
+            return
+        if not self.may_talk:
+            self._inquiry.note_own_line(timeouts)
+        elif self._inquiry.take_due(timeouts) and self._acquire(None, is_ending=True):
+            report = self._inquiry.run(min(timeouts.values(), default=0.0))
+            if report:
+                self._end_job(report, [])
 
     def _is_responsible(self, group: Activity) -> bool:
         """Return whether this is the newest watchdog that covers the group, or none does."""
@@ -420,6 +443,8 @@ class Watchdog:
     def stop(self) -> None:
         self._stopped.set()
         self.end_thread()
+        if self.may_talk and os.getpid() == self._process and not losses.reported():
+            self._drain()
 
     def end_thread(self) -> None:
         """Return when the thread has made its last call of MPI."""
@@ -459,22 +484,18 @@ class Watchdog:
         states = self._ask(group, -1) | {group.rank: self._state(group_id, -1)}
         suspects: set[tuple[int, ...]] = {
             (rank, ended, states[rank].begun, states[ended].begun)
-            for rank, ended in find_abandoned(states, group.size)
+            for rank, ended in find_abandoned(states, group)
         }
         if confirmed := suspects & self._suspects.get(group_id, set()):
             rank, ended, *_ = min(confirmed)
-            self._report_abandoned(group, ended, rank, states[rank].call)
+            self._end_job(describe_ended_rank(group, ended, rank, states), [group.world[ended]])
         self._suspects[group_id] = suspects
-
-    def _report_abandoned(self, group: Activity, finished: int, rank: int, call: str) -> None:
-        text = describe_ended_rank(group, finished, rank, call)
-        logger.error(text, rank=self.rank)
-        _run_callbacks(text, [group.world[finished]])
-        self._abort()
 
     def _timeout(self, group: Activity | None) -> float:
         if group is None:
             return self.limit()
+        if group.is_meeting:
+            return math.inf
         if _limit is not None:
             return group.timeout or self.limit()
         if group.is_direct and (timeout := _direct_timeout()):
@@ -495,39 +516,9 @@ class Watchdog:
         return now - before[1] > self._timeout(group)
 
     def _state(self, group_id: bytes, wanted: int) -> RankActivity:
-        """Return this rank's state; include its stack if it has not reached collective `wanted`."""
-        group = find_activity(group_id)
-        count, call = group.awaited() if group is not None else (-1, None)
-        stack = PROGRAM_ENDED if mpi.is_ending() else ""
-        frame = sys._current_frames().get(self.main or 0)
-        if wanted >= 0 and not stack and frame is not None and (call is None or count < wanted):
-            # `extract_stack` would look up each source file, on a file system that may hang
-            stack = " < ".join(
-                f"{entry.f_code.co_name} ({entry.f_code.co_filename}:{line})"
-                for entry, line in islice(traceback.walk_stack(frame), 3)
-            )
-            for describe in _awaited_helpers[:1]:
-                stack = f"a wait for {describe()}"
-        if group is None:
-            final = (total for key, total in list(retired) if hash_key(key) == group_id)
-            return RankActivity(count, "", stack, next(final, -1))
-        peer = group.peer if group.is_lockstep else ANY_PEER
-        return RankActivity(count, str(call or ""), stack, count - group.pairwise, peer)
+        return describe_activity(group_id, wanted, _awaited_helpers)
 
     # --- messages ---
-    def _send(self, value: Any, rank: int, tag: int) -> None:
-        message = np.frombuffer(objects.pack(value), np.uint8)
-        self._sends.append((self.comm.Isend(message, rank, tag), message))
-
-    def _receive(self, tag: int, kind: Any) -> Iterator[tuple[int, Any]]:
-        """Yield the sender and the decoded value of each message with `tag` that has arrived."""
-        MPI = mpi.load()
-        status = MPI.Status()
-        while self.comm.Iprobe(MPI.ANY_SOURCE, tag, status):
-            message = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            self.comm.Recv(message, status.Get_source(), tag)
-            yield status.Get_source(), objects.unpack(message, kind)
-
     def _answer(self) -> None:
         """Handle the messages of other watchdogs."""
         for _ in self._receive(PROGRESS, None):
@@ -548,6 +539,8 @@ class Watchdog:
             self._send((query, state), source, ANSWER)
             if count >= 0 and not state.stack:
                 _run_callbacks()
+        for source, (query,) in self._receive(INQUIRY, tuple[int]):
+            self._send((query, self._inquiry.reply()), source, WAITS)
         for _, (group_id, ranks) in self._receive(END, tuple[bytes, list[int]]):
             self._end_ranks(group_id, ranks)
 
@@ -557,7 +550,7 @@ class Watchdog:
         Only polls that find no reply count toward the deadline, and each reply restarts it. No
         reply is therefore missed because this thread is slow.
         """
-        reply_tag, kind = _REPLIES[tag]
+        reply_tag, kind = REPLIES[tag]
         self._query += 1
         for rank in ranks:
             self._send((self._query, *value), rank, tag)
@@ -589,23 +582,28 @@ class Watchdog:
         replies = self._collect((hash_key(group.key), count), list(peers), ASK)
         return {peers[peer]: state for peer, state in replies.items()}
 
+    def _ask_all(self) -> dict[int, RankWaits]:
+        """Ask what the other ranks wait for; return the replies by the rank in the job."""
+        peers = {rank: world for world, rank in self._ranks.items() if rank != self.rank}
+        replies = self._collect((), list(peers), INQUIRY)
+        return {peers[rank]: reply for rank, reply in replies.items() if peers[rank] >= 0}
+
     # --- leases ---
     def _send_progress(self) -> None:
         """Tell rank 0 that this rank is making progress in a long task, to delay the timeout."""
-        if self.limit() == math.inf:
+        if self.limit() == math.inf or self._is_leaving:
             return
         count, now = phases.progress(), self._clock()
         if count != self._progress and now - self._progress_sent > min(self.limit() / 4, 30.0):
             self._progress, self._progress_sent = count, now
             self._send(None, 0, PROGRESS)
 
-    def _acquire(self, group: Activity, *, is_ending: bool) -> bool:
-        """Ask the coordinator for permission to query the group's ranks, and return whether it
-        agrees.
+    def _acquire(self, group: Activity | None, *, is_ending: bool) -> bool:
+        """Return whether the coordinator lets this rank query a group, or with None all ranks.
 
         If no coordinator replies, permission is assumed.
         """
-        topic = hash_key(group.key), is_ending
+        topic = b"" if group is None else hash_key(group.key), is_ending
         if not self.may_talk:
             return True
         if self._clock() < self._retry.get(topic, 0.0):
@@ -641,19 +639,20 @@ class Watchdog:
         answers = self._ask(group, count) if self.may_talk else {}
         if _has_completed(group, count) or self._stopped.is_set():
             return
-        answers[group.rank] = RankActivity(count, call, "")
-        missing = find_missing_ranks(group, answers)
-        if self._kill_missing(missing, group):
+        answers[group.rank] = self._state(hash_key(group.key), -1)._replace(begun=count, call=call)
+        missing = find_missing_ranks(group, answers) if self.may_talk else None
+        if missing and self._kill_missing(missing, group):
             return
-        lines = format_missing_ranks(missing)
-        lines = lines or ["all ranks are in this collective: messages are lost or very slow"]
-        head = f"{call} has waited for over {self._timeout(group):g} s in group {group.name!r}"
-        remedy = "what to do: check those ranks; if they are only slow, set a longer limit " + (
-            "(MPIDL_WATCHDOG, in seconds)" if group.timeout is None else "(timeout= of the group)"
-        )
-        text = "\n  ".join([head, *lines, remedy])
-        logger.error(text, rank=self.rank)
-        _run_callbacks(text, [group.world[rank] for rank in missing])
+        is_deadlock = self.may_talk and len(answers) == group.size and self._inquiry.is_deadlocked()
+        if _has_completed(group, count):
+            return
+        seconds = self._timeout(group)
+        text = describe_timeout(group, seconds, answers, missing, is_deadlock=is_deadlock)
+        self._end_job(text, [group.world[rank] for rank in missing or ()])
+
+    def _end_job(self, report: str, missing: list[int]) -> None:
+        logger.error(report, rank=self.rank)
+        _run_callbacks(report, missing)
         self._abort()
 
     def _kill_missing(self, missing: dict[int, str], group: Activity) -> bool:
@@ -663,7 +662,7 @@ class Watchdog:
         stopped rank.
         """
         group_id = hash_key(group.key)
-        if losses.end_ranks is None or not missing or group_id in self._ended:
+        if losses.end_ranks is None or group_id in self._ended:
             return False
         lines = [
             f"waited for over {self._timeout(group):g} s; ending",
@@ -672,7 +671,7 @@ class Watchdog:
         logger.warning("\n  ".join(lines))
         ranks = [group.world[rank] for rank in missing]
         try:
-            for peer in self._peers(group) if self.may_talk else ():
+            for peer in self._peers(group):
                 self._send((group_id, ranks), peer, END)
         finally:
             self._end_ranks(group_id, ranks)
@@ -691,4 +690,6 @@ class Watchdog:
     def _abort(self) -> None:
         with ends_process(ABORT_LIMIT):
             losses.exit_if_ranks_lost(LOST)
+            if not self._may_abort:  # the launcher then ends the other ranks
+                os._exit(LOST)
             self.comm.Abort(LOST)

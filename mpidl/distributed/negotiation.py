@@ -157,6 +157,7 @@ class Negotiator:
 
     def __init__(self, members: ProcessGroup) -> None:
         self.group = Group(members.group().comm, name=f"{members.name}, named calls and join")
+        self.group.is_synchronizing = True
         MPI = mpi.load()
         level = objects.smallest(self.group.comm, MPI.Query_thread())
         self.has_threads = level >= MPI.THREAD_MULTIPLE

@@ -7,10 +7,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import TYPE_CHECKING, cast
 
-from mpidl.comm import launcher, mpi, objects
+from mpidl.comm import launcher, mpi, objects, watchdog
+from mpidl.comm.activity import Activity, meeting_of
 from mpidl.comm.context import Context, current, get_communicator
+from mpidl.comm.rendezvous import Purpose
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import ConfigError
 from mpidl.log import logger
@@ -160,7 +164,26 @@ def _stop_together(ranks: MPITypes.Comm | Context) -> bool:
     if not (comm and hasattr(comm, "Allreduce")):
         what = f"must be an mpi4py communicator that contains this rank, got {comm!r}"
         raise ConfigError(what, option="comm", remedy="for PETSc, pass comm.tompi4py()")
-    stops.agreed = bool(
-        objects.largest(cast("MPITypes.Intracomm", comm), stops.requested or stops.agreed)
-    )
+    members = cast("MPITypes.Intracomm", comm)
+    with _recording_wait(members):
+        stops.agreed = bool(objects.largest(members, stops.requested or stops.agreed))
     return stops.agreed
+
+
+def _recording_wait(comm: MPITypes.Intracomm) -> AbstractContextManager[None]:
+    """Return a context in which the watchdog sees a wait on `comm`. Collective at first."""
+    MPI = mpi.initialize()
+    if getattr(comm, "activity", None) is not None or not isinstance(comm, MPI.Intracomm):
+        return nullcontext()
+    meeting: Activity | None = comm.Get_attr(_meeting_keyval())
+    if meeting is None:
+        meeting = meeting_of(comm, "should_stop")
+        with meeting.during("should_stop"):
+            watchdog.watch_group(comm, Purpose.STOP)
+        comm.Set_attr(_meeting_keyval(), meeting)
+    return meeting.during("should_stop")
+
+
+@cache
+def _meeting_keyval() -> int:
+    return int(mpi.load().Comm.Create_keyval())

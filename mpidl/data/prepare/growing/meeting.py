@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 
 from mpidl.comm import mpi
+from mpidl.comm.activity import meeting_of
 from mpidl.comm.context import Context
 from mpidl.comm.protected import start_barrier
 from mpidl.data.prepare.growing.stalls import StallReporter
@@ -35,6 +36,7 @@ class WriterRanks:
         self._polled = time.monotonic()
         self.status = RankStatus.TOGETHER
         self.stalls = StallReporter(context.rank)
+        self._meeting = meeting_of(context.comm, "ShardWriter")
 
     @contextmanager
     def working(self) -> Iterator[None]:
@@ -94,6 +96,14 @@ class WriterRanks:
             )
 
     def _wait(self, call: str, failure: Exception | None) -> None:
+        with self._meeting.during(f"{call} of {self._folder}"):
+            if failure is None:
+                self._await_barrier(call, None)
+        # This wait ends by itself and then shows the failure, so it is counted but is no deadlock.
+        if failure is not None:
+            self._await_barrier(call, failure)
+
+    def _await_barrier(self, call: str, failure: Exception | None) -> None:
         limit = mpi.set_limit(None) or math.inf
         if failure is not None and not WATCHDOG.value:
             limit = FAILURE_SECONDS
