@@ -107,6 +107,7 @@ class JobFacts:
 
 T = TypeVar("T")
 FIXED = "random numbers fixed"
+BRANCH_STEPS = 50  # two ranks differ in a branch of probability 0.05 in 99 % of such trials
 CONCLUSIVE = 0.05  # larger rounding errors of the gradients could hide a fault
 ASYNCHRONOUS = CheckResult(
     "not checked",
@@ -171,7 +172,29 @@ class Equivalence:
             return CheckResult("not checked", "the job has only one rank", remedy=remedy)
         if is_asynchronous(self._config):
             return ASYNCHRONOUS
-        return self._judge(self._compare_with_one_rank)
+        finding = self._judge(self._compare_with_one_rank)
+        if finding.inconclusive:
+            return finding
+        return self._find_different_norms() or finding
+
+    def _find_different_norms(self) -> CheckResult | None:
+        """Train for longer if random numbers may send the ranks to different batch norm layers."""
+        is_local = getattr(self._config.model.options, "synchronized", True) is False
+        if is_local or not (self._facts.is_module and self._facts.has_batch_norm):
+            return None
+        from mpidl.check.pytorch.randomness import SAMPLE_AXIS
+
+        trials, randomness = self._trials, self._randomness
+        if not randomness.others and all(SAMPLE_AXIS in axes for axes in randomness.axes.values()):
+            return None
+        try:
+            trials.run(trials.new_run({}), BRANCH_STEPS, records=False)
+        except MpidlError as error:
+            if not error.agreed:
+                raise
+            if error.setting == "model.synchronized":
+                return CheckResult.of_error("failed", error)
+        return None
 
     def _compare_with_pytorch(self, settings: Settings) -> tuple[Comparison, str]:
         from mpidl.check.pytorch.converted import SelectedBuffers, to_module_layout

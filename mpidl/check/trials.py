@@ -224,12 +224,19 @@ class Trials:
 
     @contextmanager
     def train(
-        self, config: Config, last: int, *, resume: bool = False, fixed: Randomness | None = None
+        self,
+        config: Config,
+        last: int,
+        *,
+        resume: bool = False,
+        fixed: Randomness | None = None,
+        records: bool = True,
     ) -> Iterator[Trial]:
         """Train to step `last` without evaluating; the trainer stays open within the `with` block.
 
         Args:
             fixed: The random numbers of a PyTorch module to fix per sample, if any.
+            records: Whether to keep the tensors of each step.
         """
         release_memory()  # of earlier trials
         trainer = Trainer(config, self.context, say=current_writer(), observers=[])
@@ -241,7 +248,7 @@ class Trials:
         with _closing(trainer):
             trainer.prepare(resume=resume)
             parts, recorder = trainer.parts, _Recorder(trainer)
-            if not is_asynchronous(config):
+            if records and not is_asynchronous(config):
                 trainer.observers.append(recorder)
             # Only now: the noise of differential privacy depends on the length of the whole job.
             train = replace(config.train, max_steps=min(last, config.train.max_steps or last))

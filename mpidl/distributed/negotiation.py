@@ -50,6 +50,7 @@ class CallRequest(msgspec.Struct, array_like=True):
         key: Identifies the call on all ranks. It is set when the call is submitted.
         is_awaited: Whether the caller blocks until the call has completed.
         is_on_gpu: Whether the call can use NCCL.
+        remedy: What to do if other ranks make another call, or "" for the general advice.
     """
 
     kind: str
@@ -59,6 +60,7 @@ class CallRequest(msgspec.Struct, array_like=True):
     key: str = ""
     is_awaited: bool = False
     is_on_gpu: bool = False
+    remedy: str = ""
 
 
 class RoundMessage(msgspec.Struct, array_like=True):
@@ -359,7 +361,10 @@ class Negotiator:
             f"{_label(next(iter(requests.values())))} only on {self._listed(list(requests))}"
             for requests in list(self._table.values())[:8]
         )
-        error = _disagreement(f"all ranks are waiting, but they have started {started}")
+        error = _disagreement(
+            f"all ranks are waiting, but they have started {started}",
+            [each for requests in self._table.values() for each in requests.values()],
+        )
         calls = [self._pending[key] for key in self._table if self.group.rank in self._table[key]]
         self._table.clear()
         self._counts.clear()
@@ -438,7 +443,8 @@ class Negotiator:
             if (request.kind, request.arguments) != (first.kind, first.arguments):
                 sides = (first_rank, first), (rank, request)
                 return _disagreement(
-                    "; ".join(f"{self._listed([r])}: {_described(side)}" for r, side in sides)
+                    "; ".join(f"{self._listed([r])}: {_described(side)}" for r, side in sides),
+                    [first, request],
                 )
         return None
 
@@ -484,13 +490,14 @@ def _label(request: CallRequest) -> str:
 
 def _described(request: CallRequest) -> str:
     arguments = ", ".join(f"{name}={value}" for name, value in request.arguments.items())
-    return f"{_label(request)} ({arguments})"
+    return f"{_label(request)} ({arguments})" if arguments else _label(request)
 
 
-def _disagreement(details: str) -> CollectiveError:
+def _disagreement(details: str, requests: list[CallRequest]) -> CollectiveError:
     return CollectiveError(
         f"the ranks disagree on the collective: {details}",
-        remedy="all ranks must call the same collectives with equal names, shapes, dtypes, "
+        remedy=max((request.remedy for request in requests), default="")
+        or "all ranks must call the same collectives with equal names, shapes, dtypes, "
         "operations and roots; calls without a name must have the same order",
         agreed=True,
     )

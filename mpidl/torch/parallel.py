@@ -130,7 +130,13 @@ class _ModuleExchange(BackwardExchange):
 
 
 def use_all_ranks(
-    module: Any, optimizer: Any, loader: Any, *, quiet: bool = True, **options: Any
+    module: Any,
+    optimizer: Any,
+    loader: Any,
+    *,
+    quiet: bool = True,
+    synchronized: bool = True,
+    **options: Any,
 ) -> Any:
     """Make a single-process training loop run on all ranks, with the same result. Collective.
 
@@ -145,6 +151,8 @@ def use_all_ranks(
         loader: A `torch.utils.data.DataLoader` that yields global batches, or the result of an
             earlier call.
         quiet: Only rank 0 writes to stdout from now on; all ranks still write to stderr.
+        synchronized: If False, batch norm uses each rank's own samples, as in DDP. This is needed
+            if the ranks may run different batch norm layers, as with stochastic depth.
         options: Options of the strategy allreduce, as in the section [sync].
 
     Returns:
@@ -171,7 +179,8 @@ def use_all_ranks(
     shared = share_batches(loader)
     if "compression" in options:
         options["compression"] = settings_of(options["compression"])
-    exchange = replicate(module, optimizer, DistributedStrategy("allreduce", options).settings())
+    settings = DistributedStrategy("allreduce", options).settings()
+    exchange = replicate(module, optimizer, settings, synchronized=synchronized)
     shared.epoch_callbacks.append(exchange.broadcast_new)
     separate_generators()
     if quiet and dist.rank():

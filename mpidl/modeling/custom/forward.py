@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.group import share_within_run
+from mpidl.collectives.norm_order import different_norms_error, hash_place
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.data.custom.dropping import open_batch
@@ -43,7 +44,7 @@ from mpidl.nn.torch.step.terms import (
 from mpidl.step import StepContext
 
 T = TypeVar("T")
-_NEUTRAL = -(2**31)
+_NEUTRAL = -(2**62)
 
 
 class PassEvent(IntEnum):
@@ -67,7 +68,10 @@ def diverged(first: tuple[int, int], second: tuple[int, int], where: str) -> Con
         )
         remedy = "return (0, 0) for a term that a micro-batch lacks"
     else:
-        actions = "runs a batch norm", "calls step.gather", "returns"
+        actions: dict[int, str] = {
+            PassEvent.GATHER: "calls step.gather",
+            PassEvent.RETURN: "returns",
+        }
         what = (
             "all micro-batches of a step must make the same sequence of collective calls, but one "
             f"{actions[first[0]]} when another {actions[second[0]]}"
@@ -111,11 +115,12 @@ class BatchPeers:
         """Return whether there are other ranks."""
         return self._context is not None
 
-    def agree(self, state: tuple[int, int] | None, where: str) -> tuple[int, int]:
+    def agree(self, state: tuple[int, int] | None, where: str, place: str = "") -> tuple[int, int]:
         """Check that all ranks are at the same `PassEvent`, with equally many loss terms.
 
         Args:
             state: None on a rank without samples, which follows the others.
+            place: Describes a batch norm layer.
 
         Raises:
             PeerFailure: Another rank has called `fail`.
@@ -128,8 +133,18 @@ class BatchPeers:
         highest, lowest = (extremes[0], extremes[1]), (-extremes[2], -extremes[3])
         if failed or highest != lowest:
             self.is_expected = False
-            raise PeerFailure if failed else diverged(lowest, highest, where).replace(agreed=True)
+            if failed:
+                raise PeerFailure
+            if lowest[0] != PassEvent.BATCH_NORM:
+                raise diverged(lowest, highest, where).replace(agreed=True)
+            if state is not None and state[0] == PassEvent.GATHER:
+                place = "step.gather"
+            raise different_norms_error(self._group, place or "the end of the forward pass")
         return highest
+
+    def agree_on_norm(self, place: str) -> None:
+        """Check that all ranks have reached the same batch norm layer; see `agree`."""
+        self.agree((PassEvent.BATCH_NORM, hash_place(place)), "", place)
 
     def fail(self) -> None:
         """Tell the other ranks to abort the step, if they are still in its forward passes."""

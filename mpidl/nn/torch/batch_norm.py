@@ -25,6 +25,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from mpidl.log import logger
+from mpidl.nn.torch.norm_names import COPY_MARK, name_calling_layer
 from mpidl.patches import private
 from mpidl.patches.batch_norm import (
     callers,
@@ -49,6 +50,8 @@ class NormReduction:
     Attributes:
         reduce: Sums a tensor of shape (n,) over the ranks, in place. None: each rank uses its local
             statistics.
+        compare: Called before each sum with the layer's description, and with "forward" or
+            "backward". It raises an error unless all ranks pass the same.
         place: This rank's index and the number of ranks, if all have one type of device. PyTorch's
             fused operators need them.
         absent: Whether this rank's samples are placeholders, which must not affect statistics or
@@ -62,23 +65,36 @@ class NormReduction:
     """
 
     reduce: Reduce | None = None
+    compare: Callable[[str, str], None] | None = None
     place: tuple[int, int] | None = None
     absent = False
     weight = 1.0
     lockstep = False
     gpu_calls = 0
 
+    def name_weight(self, weight: torch.Tensor | None) -> str:
+        """Return the name of a layer that has no path in a registered module, or ""."""
+        return ""
+
 
 class _Call(NamedTuple):
     """The non-differentiable arguments of one synchronized batch norm call."""
 
-    reduce: Reduce
+    layer: str
+    compare: Callable[[str, str], None] | None
+    add: Reduce
     absent: bool
     weight: float
     running_mean: Any
     running_var: Any
     momentum: float
     eps: float
+
+    def reduce(self, sums: torch.Tensor, direction: str = "backward") -> None:
+        """Sum a tensor over the ranks, after verifying that all are in this layer."""
+        if self.compare is not None:
+            self.compare(f"the {direction} pass of batch norm {self.layer}", direction)
+        self.add(sums)
 
 
 @cache
@@ -105,7 +121,10 @@ def global_batch_norm(
     assert reduction.reduce is not None
     NormReduction.gpu_calls += not x.is_cpu
     state = reduction.reduce, reduction.absent, reduction.weight
-    call = _Call(*state, running_mean, running_var, momentum, eps)
+    name = name_calling_layer(weight if running_mean is None else running_mean)
+    name = name or reduction.name_weight(weight)
+    layer = repr(name) if name else f"with {x.shape[1]} channels"
+    call = _Call(layer, reduction.compare, *state, running_mean, running_var, momentum, eps)
     # With 16-bit running statistics, the fused operators would round the counts.
     is_exact = running_mean is None or running_mean.dtype == _accumulation_dtype(x)
     is_supported = has_fused_batch_norm(x.device.type) and (weight is not None or bias is None)
@@ -163,7 +182,7 @@ class _FusedNormalize(torch.autograd.Function):  # type: ignore[misc]
             inverse_stds[rank].fill_(1)
         # The kernel divides by the counts. Removing the empty rows would make the host wait.
         counts[rank].fill_(local_count or 1e-30)
-        call.reduce(table.view(-1))  # an all-gather: the other rows are zero
+        call.reduce(table.view(-1), "forward")  # an all-gather: the other rows are zero
         if local_count < 2 and _is_empty(int(counts.sum())):
             mean, inverse_std, counts = means[0], inverse_stds[0], torch.ones_like(counts)
         else:  # without running statistics, the first argument sets the dtype of the counts
@@ -287,7 +306,7 @@ def _global_moments(x: Any, call: _Call) -> tuple[Any, Any]:
         sums = x.new_zeros((3, x.shape[1]), dtype=torch.float64)
     first, second, counts = sums.unbind()
     second.addcmul_(first, first)
-    call.reduce(sums.mul_(local_count).view(-1))
+    call.reduce(sums.mul_(local_count).view(-1), "forward")
     count = counts[0]
     if local_count < 2 and _is_empty(count):
         return sums[:2], None
@@ -355,8 +374,6 @@ def _per_channel(vector: Any, x: Any) -> Any:
     return vector.reshape(1, -1, *(1,) * (x.dim() - 2))
 
 
-# A plain attribute of registered modules. Copies inherit it, and `torch.compile` can guard on it.
-COPY_MARK = "_has_synchronized_original"
 ARGUMENTS = (
     *("input", "weight", "bias", "running_mean", "running_var"),
     *("training", "momentum", "eps", "cudnn_enabled"),
@@ -379,7 +396,7 @@ def batch_norms(module: Any) -> Iterator[Any]:
     return (layer for layer in module.modules() if isinstance(layer, private.BatchNormBase))
 
 
-def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
+def synchronize_batch_norm(module: Any, reduction: NormReduction, path: str = "") -> None:
     """Make every batch norm operation of a module use the statistics of the global batch.
 
     This covers layers, their subclasses and functional calls, in any method of the module or of a
@@ -389,6 +406,7 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
     Args:
         module: A `torch.nn.Module`. A later call for the same module replaces its reduction.
         reduction: Held by weak reference; the caller must keep it alive.
+        path: The module's name in messages, which must be the same on all ranks.
     """
     if reduction not in _reductions:
         _reductions.add(reduction)
@@ -400,9 +418,9 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
             torch.compiler.reset()  # graphs compiled so far contain the local operation
         else:
             _await_compiler()
-    for part in module.modules():
+    for name, part in module.named_modules(prefix=path):
         _register(part, reduction)
-        vars(part)[COPY_MARK] = True
+        vars(part)[COPY_MARK] = name
         if part.training and "aten::batch_norm" in _script_of(part):
             warn_once(
                 f"the batch norm in the TorchScript module {part.original_name} cannot be "

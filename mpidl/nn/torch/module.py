@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -50,6 +50,9 @@ from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import Export, PythonState, list_names
+
+if TYPE_CHECKING:
+    from mpidl.collectives.norm_order import NormOrder
 
 PLACEHOLDER_SAMPLES = 2  # dummy samples for a rank without data; batch norm needs more than one
 
@@ -551,6 +554,7 @@ class TorchModule(Layer, PythonState):
             raise
         self._binding.after_forward(train=train)
         if train:
+            self._end_norms("forward")
             self._pending.add(this)
         self._commit()
 
@@ -570,6 +574,8 @@ class TorchModule(Layer, PythonState):
                 with self._backward_code(this):
                     torch.autograd.backward(roots, slopes)
             self._binding.after_backward()
+            # Not earlier: other ranks may wait in an all-reduce for this rank's unused gradients.
+            self._end_norms("backward")
             if self._external is not None:
                 self._external.count_pass()
             self._pending.discard(this)
@@ -590,6 +596,7 @@ class TorchModule(Layer, PythonState):
             self._binding.cleanup.callback(self._release_batch_norm, self.module)
             self._is_registered = True
         self._reduction.reduce = self._sum if is_shared else None
+        self._reduction.compare = self._compare_norms if is_shared else None
         self._reduction.place = getattr(self.runtime.reduce, "place", None)
 
     def _set_mode(self, train: bool) -> None:
@@ -640,8 +647,23 @@ class TorchModule(Layer, PythonState):
     def _sum(self, statistics: Any) -> None:
         """Sum a tensor over the ranks."""
         assert self.runtime.reduce is not None
-        self._binding.before_collective()
         self.runtime.reduce(self._device.array(statistics))
+
+    @property
+    def _norm_order(self) -> NormOrder | None:
+        return getattr(self.runtime.reduce, "order", None)
+
+    def _compare_norms(self, place: str, direction: str) -> None:
+        """Raise ConfigError unless all ranks have reached the same place of their passes."""
+        self._binding.before_collective()
+        if (order := self._norm_order) is not None:
+            order.enter(place, direction)
+
+    def _end_norms(self, direction: str) -> None:
+        """Raise ConfigError if another rank runs a further batch norm in this training pass."""
+        order = self._norm_order
+        if self.needs_collective and order is not None and order.checks_end(direction):
+            self._compare_norms(f"the end of the {direction} pass", direction)
 
     def _dummy_batch(self, x: Any) -> Any:
         """Return dummy samples for a rank without data that must join the collectives."""

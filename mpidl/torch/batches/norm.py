@@ -6,12 +6,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import torch
+
 from mpidl import distributed as dist
+from mpidl.collectives.norm_order import SAME_PATH
 from mpidl.distributed.groups import resolve_group
+from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
 from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
+from mpidl.torch.gradients.tracking import owner_of
 from mpidl.torch.ranks import ProcessSet, group_of
+
+REMEDY = (
+    f"{SAME_PATH}; or, for per-rank statistics, pass synchronized=False to use_all_ranks and use "
+    "no SyncBatchNorm"
+)
 
 
 class _LoopReduction(NormReduction):
@@ -29,6 +39,23 @@ class _LoopReduction(NormReduction):
         if not dist.is_initialized() or dist.size() == 1:
             return None
         return partial(dist.all_reduce, group=group_of(self._process_set))
+
+    def compare(self, place: str, direction: str) -> None:  # type: ignore[override]
+        """Raise CollectiveError unless all ranks have reached the same layer.
+
+        A loop has no end of a pass to announce. A rank that skips the last layers announces its
+        optimizer step in the same series of calls, which then does not match.
+        """
+        members = resolve_group(group_of(self._process_set))
+        synchronize_ranks(members, CallRequest(place, allows_join=members.joinable, remedy=REMEDY))
+
+    def name_weight(self, weight: torch.Tensor | None) -> str:
+        """Return the name that a distributed optimizer of all ranks has for a weight."""
+        exchange = owner_of(weight)
+        if exchange is None or exchange.context.size != dist.size():
+            return ""
+        names = (name for name, tensor in exchange.tracked.named.items() if tensor is weight)
+        return next(names, "").removesuffix(".weight")
 
     @property
     def place(self) -> tuple[int, int] | None:  # type: ignore[override]
@@ -53,6 +80,7 @@ class _LoopReduction(NormReduction):
 
 
 _world_reduction = _LoopReduction(None)
+_no_reduction = NormReduction()
 
 
 class SyncBatchNorm(private.BatchNormBase):  # type: ignore[misc]
@@ -80,17 +108,22 @@ class SyncBatchNorm(private.BatchNormBase):  # type: ignore[misc]
         super().__setstate__(state)
         self._synchronize()
 
-    def _synchronize(self) -> None:
-        synchronize_batch_norm(self, self._reduction)
+    def _synchronize(self, path: str = "") -> None:
+        synchronize_batch_norm(self, self._reduction, path)
 
     def _check_input_dim(self, x: Any) -> None:
         if x.dim() < 2:
             raise ValueError(f"expected at least 2 axes, got {x.dim()}")
 
 
-def synchronize_module(module: Any) -> None:
-    """Synchronize a module's batch norm layers over all ranks, or over their own process sets."""
-    synchronize_batch_norm(module, _world_reduction)
-    for layer in module.modules():
+def synchronize_module(module: Any, path: str = "", *, synchronized: bool = True) -> None:
+    """Synchronize a module's batch norm layers over all ranks, or over their own process sets.
+
+    Args:
+        path: Distinguishes the module from others.
+        synchronized: If False, only `SyncBatchNorm` layers are synchronized.
+    """
+    synchronize_batch_norm(module, _world_reduction if synchronized else _no_reduction, path)
+    for name, layer in module.named_modules(prefix=path):
         if isinstance(layer, SyncBatchNorm):
-            layer._synchronize()
+            layer._synchronize(name)

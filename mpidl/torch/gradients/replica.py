@@ -17,6 +17,7 @@ from torch.optim.optimizer import (
 from mpidl import distributed as dist
 from mpidl.config import SyncConfig
 from mpidl.log import logger
+from mpidl.nn.torch.batch_norm import batch_norms
 from mpidl.patches.private import tensor_hooks, tensor_version
 from mpidl.patches.untraced import untraced
 from mpidl.torch.batches.norm import synchronize_module
@@ -36,7 +37,12 @@ class ReplicaExchange(BackwardExchange):
 
     It averages the gradients, the batch norm statistics, and the loss that an optimizer's closure
     returns. It also warns if buffers differ between the ranks.
+
+    Attributes:
+        synchronized: Whether batch norm uses the statistics of all ranks.
     """
+
+    synchronized = True
 
     def __init__(self, module: Any, settings: SyncConfig) -> None:
         super().__init__(module, settings, None)
@@ -46,8 +52,16 @@ class ReplicaExchange(BackwardExchange):
 
     def _on_layers_changed(self) -> None:
         super()._on_layers_changed()
-        if self.context.size > 1:
-            synchronize_module(self.tracked.module)
+        if self.context.size == 1:
+            return
+        module = self.tracked.module
+        index = list(_replicas).index(id(module))
+        path = f"module{index + 1}" if index else ""
+        synchronize_module(module, path, synchronized=self.synchronized)
+        if not self.synchronized:  # these buffers are meant to differ
+            local = {id(buffer) for layer in batch_norms(module) for buffer in layer.buffers()}
+            buffers = self.tracked.buffers()
+            self._differing.update(name for name in buffers if id(buffers[name]) in local)
 
     def attach(self, optimizer: Any) -> None:
         """Track an optimizer, and add the methods of Horovod's `DistributedOptimizer` to it."""
@@ -153,11 +167,14 @@ class ReplicaExchange(BackwardExchange):
             self.warn(f"the ranks have different values of {', '.join(names)}: {explanation}")
 
 
-def replicate(module: Any, optimizer: Any, settings: SyncConfig) -> ReplicaExchange:
+def replicate(
+    module: Any, optimizer: Any, settings: SyncConfig, *, synchronized: bool = True
+) -> ReplicaExchange:
     """Start synchronizing a module, or reuse its existing `ReplicaExchange`. Collective."""
     exchange = _replicas.get(id(module))
     if exchange is None or exchange.settings != settings:
         exchange = _replicas[id(module)] = ReplicaExchange(module, settings)
+    exchange.synchronized = synchronized
     exchange.attach(optimizer)
     exchange.start()
     exchange.allow_join()

@@ -104,7 +104,7 @@ class TrainingStep:
         self.micro_batches = options.micro_batches
         self.scaler = LossScaler(model.parameters, dynamic=options.scale_loss)
         self.scaler.always_checks = options.skip_nonfinite
-        self.shared = SharedState(model, context, options.seed, strategy)
+        self.shared = SharedState(model, context, options.seed, strategy, passes_match=True)
         self.dynamic = DynamicParameters(strategy, optimizer, private=options.private is not None)
         self.through = options.through or model
         strategy.optimizer = optimizer

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.group import share_within_run
+from mpidl.collectives.norm_order import NormOrder
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.modeling.python_state import SECTION, PythonReplicas, average_statistics
@@ -24,7 +25,8 @@ RANGES = "ranges"  # of the statistics that are saved, if they include frozen pa
 class _StatisticsSum:
     """Sums batch statistics over a group. For `place`, see `NormReduction`."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Group, *, passes_match: bool) -> None:
+        self.order = NormOrder(group, passes_match=passes_match)
         self._group = group
         self.place = None if group.mixed else (group.rank, group.size)
 
@@ -38,12 +40,21 @@ class SharedState:
     Synchronized layers all-reduce their batch statistics in each pass. The running statistics of
     the other layers are averaged in `synchronize`, over the ranks that have trained.
 
+    Args:
+        passes_match: See `NormOrder`.
+
     Attributes:
         python: The Python state of PyTorch modules and of a custom loss.
     """
 
     def __init__(
-        self, model: Model, context: Context, seed: int, strategy: AnyStrategy | None = None
+        self,
+        model: Model,
+        context: Context,
+        seed: int,
+        strategy: AnyStrategy | None = None,
+        *,
+        passes_match: bool = False,
     ) -> None:
         self._workers = strategy.workers if isinstance(strategy, AsynchronousStrategy) else 0
         self._has_trained = False
@@ -60,7 +71,7 @@ class SharedState:
         self.python = PythonReplicas(model, context, self.group)
         if self.group is not None and model.needs_collective:
             self.group.is_in_step = True
-            model.runtime.reduce = _StatisticsSum(self.group)
+            model.runtime.reduce = _StatisticsSum(self.group, passes_match=passes_match)
 
     @property
     def replicas_differ(self) -> bool:

@@ -91,6 +91,23 @@ class RareBranch(Block):
         return h + self.inner(h) * is_rare if is_rare.any() else h * 1
 
 
+class NormBranch(nn.Module):
+    """Chooses its batch norm layers by a sample, so that the ranks take different paths."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.kind = kind
+        self.norms = nn.ModuleList(nn.BatchNorm1d(WIDTH, EPS) for _ in range(2))
+
+    def forward(self, h, x):
+        path = int(x[0, 0] > 0)
+        if self.kind == "skipped":
+            return self.norms[0](h) if path else h * 1
+        if self.kind == "discarded":  # only the backward passes differ
+            return [norm(h) for norm in self.norms][path]
+        return self.norms[path](h)
+
+
 class Backbone(Block):
     def forward(self, h, x):
         with torch.no_grad():
@@ -320,6 +337,13 @@ RANK_DEPENDENT = {
     "data-dependent init": DataInit,
     "embedding max_norm": lambda: Table(ROWS, WIDTH, max_norm=1.0),
 }
+# Unless all ranks happen to take the same paths, mpidl has to stop.
+NORM_BRANCHES = {
+    "chosen batch norm": lambda: NormBranch("chosen"),
+    "skipped batch norm": lambda: NormBranch("skipped"),
+    "discarded batch norm": lambda: NormBranch("discarded"),
+}
+RANK_DEPENDENT |= NORM_BRANCHES
 BLOCKS = STATELESS | NORMS | STATEFUL | RANK_DEPENDENT
 CALLS = {
     "once": lambda block, h, x: block(h, x),

@@ -10,6 +10,7 @@ from tests.ranks.differential import modules
 
 # (samples, global batch): even parts, uneven parts, and last batches smaller than the job
 SIZES = ((24, 12), (24, 12), (20, 10), (29, 12), (26, 12), (25, 12))
+BRANCH_EVERY = 15  # seeds, of which one has a branch with batch norm
 RANK_DEPENDENT_WEIGHT = 0.15  # relative to any other block
 
 
@@ -80,6 +81,8 @@ def draw(seed):
     rng = random.Random(seed)
     while True:
         common = _draw_common(rng)
+        if seed % BRANCH_EVERY == BRANCH_EVERY - 1:
+            common["blocks"] = (*common["blocks"][1:], rng.choice(list(modules.NORM_BRANCHES)))
         specific = _draw_loop(rng) if seed % 2 else _draw_run(rng, common["blocks"])
         recipe = Recipe(seed, **common, **specific)
         if _runs_in_pytorch(recipe):
@@ -91,7 +94,7 @@ def pick(rng, usual, *others, chance=0.5):
 
 
 def _draw_common(rng):
-    names = list(modules.BLOCKS)
+    names = [name for name in modules.BLOCKS if name not in modules.NORM_BRANCHES]
     weights = [RANK_DEPENDENT_WEIGHT if name in modules.RANK_DEPENDENT else 1 for name in names]
     blocks = tuple(rng.choices(names, weights, k=rng.randint(1, 4)))
     samples, batch = rng.choice(SIZES)
@@ -146,7 +149,9 @@ def _runs_in_pytorch(recipe):
     return not (
         (recipe.has(["sparse"]) and is_dense_only)
         or (recipe.has(["complex"]) and is_real_only)
-        or (recipe.has(modules.NORMS) and recipe.samples % recipe.batch == 1)
+        or (
+            recipe.has(modules.NORMS | modules.NORM_BRANCHES) and recipe.samples % recipe.batch == 1
+        )
         or (recipe.step == "penalty" and is_reentrant)
         or any(block in ("lazy", "embedding max_norm") and call != "once" for block, call in pairs)
     )

@@ -71,6 +71,29 @@ def test_a_branch_on_some_ranks_does_not_deadlock_with_batch_norm(context, folde
     assert outcome.verdict == "equal", str(outcome)
 
 
+ROUTES = {
+    "run": {"kind": "run"},
+    "loop": {"kind": "loop"},
+    "layers": {"kind": "run", "overlap": "layers"},
+    "zero2": {"kind": "run", "zero": 2},
+    "zero3": {"kind": "run", "zero": 3},
+}
+
+
+@pytest.mark.core("run-skipped", "run-discarded", "loop-skipped")
+@pytest.mark.ci("zero3-skipped", "run-chosen")
+@pytest.mark.slow
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("branch", ["chosen", "skipped", "discarded"])
+@pytest.mark.parametrize("route", ROUTES)
+def test_different_batch_norm_layers_are_named(route, branch, context, folder):
+    seed = 2000 + 10 * list(ROUTES).index(route) + len(branch)  # it names the run
+    recipe = Recipe(seed, blocks=(f"{branch} batch norm",), calls=ONCE, **ROUTES[route])
+    outcome = run_case(recipe, context, folder)
+    assert outcome.verdict == "rejected", str(outcome)
+    assert "'blocks.0.norms.0'" in outcome.detail and "per-rank statistics" in outcome.detail
+
+
 @pytest.mark.slow
 @pytest.mark.ranks(3)
 def test_third_derivatives_of_batch_norm_get_a_warning(context, folder):

@@ -119,7 +119,8 @@ class StepModule(TorchModule):
     """A layer that wraps a PyTorch module with its own `training_step`.
 
     Attributes:
-        before_norm: Called in a forward pass before each collective of a batch norm.
+        before_norm: Compares the ranks' batch norm layers in a forward pass, in place of
+            `NormOrder`, because other ranks may also have failed or be in `step.gather`.
         is_eager: Ignore `model.compile` for now.
         needs_gradient: Whether a loss that does not require a gradient is an error.
     """
@@ -127,7 +128,7 @@ class StepModule(TorchModule):
     blueprint_type = _UntriedBlueprint
     is_eager = False
     needs_gradient = True
-    before_norm: Callable[[], object] | None = None
+    before_norm: Callable[[str], object] | None = None
     _advancing: list[str] | None = None
 
     def _attach(self, module: Any, seed: int) -> None:
@@ -328,10 +329,15 @@ class StepModule(TorchModule):
         """Prepare for a collective during a pass; ZeRO stage 3 waits here for all ranks."""
         self._binding.before_collective()
 
-    def _sum(self, statistics: Any) -> None:
-        if self.before_norm is not None:
-            self.before_norm()
-        super()._sum(statistics)
+    def _compare_norms(self, place: str, direction: str) -> None:
+        if self.before_norm is None:
+            super()._compare_norms(place, direction)
+        else:
+            self.before_norm(place)
+
+    def _end_norms(self, direction: str) -> None:
+        if direction == "backward":  # the step itself announces the end of its forward pass
+            super()._end_norms(direction)
 
     def save_state(self) -> Callable[[], None]:
         """Save the module's buffers and attributes, and return a function that restores them."""

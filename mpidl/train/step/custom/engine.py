@@ -271,9 +271,7 @@ class CustomPasses(BatchPasses):
         phases.enter("forward")
         if self._shares_norms and self._exchange.is_shared:
             self._exchange.is_expected = True
-            self.layer.before_norm = partial(
-                self._exchange.agree, (PassEvent.BATCH_NORM, 0), self._where
-            )
+            self.layer.before_norm = self._exchange.agree_on_norm
 
     def _end_forward(self) -> None:
         self._exchange.is_expected = False
