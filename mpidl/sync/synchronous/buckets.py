@@ -148,13 +148,20 @@ class BucketDispatcher:
         buckets: The buckets in the order of sending, which is the same on all ranks.
         send: Called once per step for each bucket, in that order.
         order: Receives the times at which gradients become ready.
+        holds: Send nothing before `flush`.
     """
 
     def __init__(
-        self, buckets: list[Bucket], send: Callable[[Bucket], None], order: ReadyOrder
+        self,
+        buckets: list[Bucket],
+        send: Callable[[Bucket], None],
+        order: ReadyOrder,
+        *,
+        holds: bool = False,
     ) -> None:
         self.buckets = buckets
         self.send = send
+        self._holds = holds
         self._order = order
         self._places = {  # of each parameter's bucket in `buckets`
             index: place
@@ -171,6 +178,10 @@ class BucketDispatcher:
                 self._order.local[index] = self._time
                 self._missing[place] -= 1
         self._time += stop - start
+        if not self._holds:
+            self._send_complete()
+
+    def _send_complete(self) -> None:
         while self._next < len(self.buckets) and not self._missing[self._next]:
             self._next += 1
             self.send(self.buckets[self._next - 1])
@@ -178,6 +189,7 @@ class BucketDispatcher:
     def flush(self) -> None:
         """Send the remaining buckets and reset for the next step."""
         self.ready(0, sys.maxsize)
+        self._send_complete()
         self.restart()
 
     def restart(self) -> None:

@@ -91,7 +91,7 @@ def test_different_batch_norm_layers_are_named(route, branch, context, folder):
     recipe = Recipe(seed, blocks=(f"{branch} batch norm",), calls=ONCE, **ROUTES[route])
     outcome = run_case(recipe, context, folder)
     assert outcome.verdict == "rejected", str(outcome)
-    assert "'blocks.0.norms.0'" in outcome.detail and "per-rank statistics" in outcome.detail
+    assert "blocks.0.norms.0" in outcome.detail and "per-rank statistics" in outcome.detail
 
 
 @pytest.mark.slow

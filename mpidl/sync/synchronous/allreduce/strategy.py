@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from enum import Enum, auto
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -45,6 +46,18 @@ TORCH_BUCKET = 25 << 20  # bytes, as in DDP: each call of PyTorch's process grou
 # minimum bytes.
 TCP_BLOCK, TCP_BUCKET = 256 << 10, 1 << 20
 AGREE_EVERY = 256  # steps between agreements on the order of buckets, after steps 1, 2, 4, ...
+
+
+class BucketSending(Enum):
+    """When the buckets of a step are sent."""
+
+    WHEN_READY = auto()  # during the backward pass
+    AFTER_PASS = auto()
+    AFTER_PASS_REORDERED = auto()  # with the cuts and order of WHEN_READY, and so with its bits
+    WITH_SCALARS = auto()  # after the pass, in one message with the loss and the counts
+
+
+ORDERED_BY_PASS = (BucketSending.WHEN_READY, BucketSending.AFTER_PASS_REORDERED)
 
 
 class AllReduce(SynchronousStrategy):
@@ -157,12 +170,8 @@ class AllReduce(SynchronousStrategy):
         # A step with a compressor is not queued, so the host enqueues each of its buckets.
         is_eager = self.overlap == "stream" and self.compressor is not None
         self.overlaps = (self.overlap in ("thread", "layers") or is_eager) and context.size > 1
-        # NCCL requires one order of calls on all ranks. The buckets of a module may be complete at
-        # different points between the collectives of its batch norms, so they wait for the last.
-        has_gpu_module = parameters.ops.name == "torch" and bool(parameters.ops.memory)
-        self._waits = has_gpu_module and self.run.needs_collective and not self.run.mixed
-        self.sends_early = self.overlap != "off" and context.size > 1 and not self._waits
-        self._deferred_buckets: list[Bucket] = []  # complete ones that wait for the end of the pass
+        self._sending = self._choose_sending()
+        self.sends_early = context.size > 1 and self._sending in ORDERED_BY_PASS
         self.allows_extra_gradients = not chosen.masked
         # a compressor has a per-rank residual, which it updates before communicating
         self.replicated = self.compressor is None
@@ -184,15 +193,28 @@ class AllReduce(SynchronousStrategy):
         self.tuner = None
         if chosen.tune_buckets and self.overlap != "off":
             self.tuner = BucketTuner(TUNED)
-        # without overlap, gradients and scalars share one message
-        self._single = self.compressor is None and self.overlap == "off" and not parameters.tables
-        if self._single and on_host and chosen.algorithm == "auto":
+        if self._sending is BucketSending.WITH_SCALARS and on_host and chosen.algorithm == "auto":
             share_message(parameters, self.group)
         self._lengths = lengths(parameters)
         self._order = ReadyOrder(parameters)
         self._exchanges = 0
         self._cut(self.tuner.current if self.tuner else self._choose_bucket_bytes())
         self._started = time.monotonic()
+
+    def _choose_sending(self) -> BucketSending:
+        if self.overlap == "off":
+            if self.compressor is None and not self.parameters.tables:
+                return BucketSending.WITH_SCALARS
+            return BucketSending.AFTER_PASS
+        # If a module's ranks take different branches, they complete their buckets at different
+        # points between the collectives of its batch norms.
+        if self.run.needs_collective:
+            ops = self.parameters.ops
+            if ops.name == "torch" and ops.memory and not self.run.mixed:
+                return BucketSending.AFTER_PASS  # NCCL requires one order of calls on all ranks
+            if self.overlap == "layers" and self.run.autocasts:
+                return BucketSending.AFTER_PASS_REORDERED  # a blocking all-reduce could deadlock
+        return BucketSending.WHEN_READY
 
     @property
     def by_node_obstacle(self) -> str:
@@ -232,7 +254,7 @@ class AllReduce(SynchronousStrategy):
         self.gradient_bucket_bytes = nbytes
         order = self._order
         if self.overlap == "off":
-            if self._single:
+            if self._sending is BucketSending.WITH_SCALARS:
                 length = len(self.parameters.message)
             else:
                 length = self.parameters.length
@@ -246,7 +268,8 @@ class AllReduce(SynchronousStrategy):
             for bucket in buckets
             for start, stop in self.parameters.tables.dense_within(bucket.start, bucket.stop)[::-1]
         ]
-        self.dispatcher = BucketDispatcher(order.sort(dense), self._send, order)
+        holds = self._sending is not BucketSending.WHEN_READY
+        self.dispatcher = BucketDispatcher(order.sort(dense), self._send, order, holds=holds)
 
     def _agree_on_order(self) -> None:
         """In some steps, adopt the order in which the gradients were ready on all ranks."""
@@ -266,18 +289,13 @@ class AllReduce(SynchronousStrategy):
 
     # --- a step ---
     def on_gradients_ready(self, start: int, stop: int) -> None:
-        if self.overlap != "off" and not self._waits:
+        if self._sending in ORDERED_BY_PASS:
             self.dispatcher.ready(start, stop)
 
     def _send(self, bucket: Bucket) -> None:
         if self.meter is not None:
             self.meter.add_own(self.parameters.gradients[bucket.start : bucket.stop])
-        # If a module's ranks take different branches, one could block in this all-reduce while
-        # another waits for it in a batch norm.
-        if self.overlap == "layers" and self.run.needs_collective and self.run.autocasts:
-            self._deferred_buckets.append(bucket)
-        else:
-            self.exchange.begin(bucket)
+        self.exchange.begin(bucket)
 
     def _set_warmup_steps(self, steps: int) -> None:
         super()._set_warmup_steps(steps)
@@ -312,7 +330,6 @@ class AllReduce(SynchronousStrategy):
     def begin_step(self) -> None:
         """Mark all buckets as unsent."""
         self.dispatcher.restart()
-        self._deferred_buckets.clear()
 
     @property
     def way(self) -> str:
@@ -325,10 +342,8 @@ class AllReduce(SynchronousStrategy):
     def queue_exchange(self) -> None:
         """All-reduce the remaining gradient buckets, and then the loss, counts and flags."""
         self.dispatcher.flush()
-        while self._deferred_buckets:
-            self.exchange.begin(self._deferred_buckets.pop(0))
         self.exchange.finish()
-        if not self._single:
+        if self._sending is not BucketSending.WITH_SCALARS:
             self._sum(self.parameters.spare, "scalars")
             self._agree_on_order()
 
