@@ -44,7 +44,7 @@ from mpidl.collectives.repeated import Repeat, prepare_ring, prepare_tensor_sum,
 from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
 from mpidl.collectives.shared import FAST
 from mpidl.comm import journal, mpi, transport
-from mpidl.comm.activity import ANY_PEER, CollectiveCall
+from mpidl.comm.activity import ANY_PEER, CollectiveCall, meeting_of
 from mpidl.comm.context import Context, get_communicator
 from mpidl.comm.journal import latest, signature
 from mpidl.comm.protected import unencrypted_comm
@@ -162,7 +162,7 @@ class Window:
         self.comm = comm
         self.dtype = np.dtype(dtype)
         allocate = MPI.Win.Allocate_shared if shared else MPI.Win.Allocate
-        with mpi.hiding_ucx_error(comm):
+        with meeting_of(comm, "Window").during("Window"), mpi.hiding_ucx_error(comm):
             self.win = allocate(
                 count * self.dtype.itemsize, self.dtype.itemsize, MPI.INFO_NULL, comm
             )

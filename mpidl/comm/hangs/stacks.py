@@ -12,6 +12,8 @@ from enum import Enum, auto
 from pathlib import PurePath
 from types import FrameType
 
+from mpidl.errors import as_unicode
+
 LINES = 3  # frames that a report shows for each rank
 _STANDARD_LIBRARY = (f"{PurePath(threading.__file__).parent}/", "<frozen ")
 # Threads that run these functions never make a call for which another rank waits.
@@ -87,9 +89,9 @@ class ThreadStack:
                     break
                 if _is_package(frame):
                     frames.insert(0, frame)
-        folder = f"{sys.path[0] or '.'}/"  # of the script
+        folder = f"{next(iter(sys.path), '') or '.'}/"  # of the script
         return " < ".join(
-            f"{frame.f_code.co_filename.removeprefix(folder)}:{frame.f_lineno}"
+            f"{as_unicode(frame.f_code.co_filename.removeprefix(folder))}:{frame.f_lineno}"
             for frame in frames[:LINES]
         )
 
@@ -97,7 +99,7 @@ class ThreadStack:
     def innermost(self) -> str:
         """The innermost functions, with their files and lines."""
         return " < ".join(
-            f"{frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})"
+            f"{frame.f_code.co_name} ({as_unicode(frame.f_code.co_filename)}:{frame.f_lineno})"
             for frame in self.frames[:LINES]
         )
 
@@ -144,8 +146,15 @@ class ThreadStack:
 
 
 def read_stacks() -> dict[int | None, ThreadStack]:
-    """Return the stack of each Python thread, by its identifier."""
-    return {thread: ThreadStack(frame) for thread, frame in sys._current_frames().items()}
+    """Return the stack of each Python thread, by its identifier.
+
+    The watchdog's own frames are omitted. They would form a reference cycle with the result, which
+    would keep the program's local variables alive.
+    """
+    frames = sys._current_frames()
+    if threading.get_ident() != threading.main_thread().ident:
+        del frames[threading.get_ident()]
+    return {thread: ThreadStack(frame) for thread, frame in frames.items()}
 
 
 def at_line(line: str) -> str:

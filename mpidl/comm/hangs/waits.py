@@ -14,6 +14,7 @@ import msgspec
 
 from mpidl.comm.activity import ANY_PEER, Activity, OpenCall, activities, hash_key, retired
 from mpidl.comm.hangs.stacks import ThreadStack, ThreadState, read_stacks
+from mpidl.errors import as_unicode
 
 EVERY_RANK, NO_RANK = -1, -2  # see `PendingCall.needs`
 MAX_COUNTERS = 4096  # of the messages of one group; more are not sent to other ranks
@@ -165,7 +166,7 @@ def _describe_threads(
             if thread == main or states[main] is ThreadState.JOINING:
                 is_busy = True
             else:
-                rank.running_threads.append(names.get(thread, "unnamed"))
+                rank.running_threads.append(as_unicode(names.get(thread, "unnamed")))
     rank.line = shown.user_line
     rank.entry_point = shown.entry_point
     rank.has_ended = states[main] is ThreadState.ENDED

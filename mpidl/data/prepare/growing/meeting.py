@@ -96,7 +96,7 @@ class WriterRanks:
             )
 
     def _wait(self, call: str, failure: Exception | None) -> None:
-        with self._meeting.during(f"{call} of {self._folder}"):
+        with self._meeting.during(f"ShardWriter ({call})"):
             if failure is None:
                 self._await_barrier(call, None)
         # This wait ends by itself and then shows the failure, so it is counted but is no deadlock.
