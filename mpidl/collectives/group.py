@@ -158,6 +158,8 @@ class Group(Activity):
         self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
         # For `repeat_tensor_sum`, by device and dtype
         self.tensor_sums: dict[tuple[object, object], TensorCommunicator] = {}
+        self.guard = GUARD.value  # rank 0's values replace these two
+        self.tuning_table: dict[str, list[tuple[int, str]]] = {}
         with self.during(CREATION), meeting_of(comm, CREATION).during(CREATION):
             watchdog.watch_group(cast("MPITypes.Intracomm", comm))
             self._connect(comm)
@@ -208,7 +210,7 @@ class Group(Activity):
         The key is also rank 0's, because threads may create their groups in different orders.
         """
         table = load_table(table_path()) if self.rank == 0 and self.size > 1 else {}
-        local = _RootSettings(str(self.name), self.key[-1], GUARD.value, table)
+        local = _RootSettings(str(self.name), self.key[-1], self.guard, table)
         root = objects.bcast(self.comm, local, _RootSettings)
         self.key = root.name, tuple(self.world), root.number
         self.is_being_created = False

@@ -220,7 +220,7 @@ def _describe_collective(pending: PendingCall, record: OpenCall, group: Activity
         elif record.root is not None:
             pending.signature["root"] = str(record.root)
             pending.needs = group.world[record.root]
-        elif what in SYNCHRONIZING:
+        elif what in SYNCHRONIZING and group.queue is None:  # enqueuing needs no other rank
             pending.needs = EVERY_RANK
 
 

@@ -146,6 +146,14 @@ def test_troubleshooting(terminal, stuck, rates, report, hang, why):
 
 
 @pytest.mark.slow
+@shows(PROBLEMS, "wait for each other")
+@checks(PROBLEMS, program="a bug: all ranks")
+def test_the_report_of_a_deadlock(terminal, program):
+    terminal.save("train.py", program)
+    terminal.run("mpirun -n 3 python train.py", status=LOST)
+
+
+@pytest.mark.slow
 @shows(PROBLEMS, "possible target leakage", "early stopping", '"recall"')
 @checks(PROBLEMS, table="is_ill", leak="data/leaky", overfit="data/clinic", balance="balance=sqrt")
 def test_leakage_overfitting_and_a_rare_class(terminal, table, leak, overfit, balance):

@@ -20,7 +20,10 @@ class Net(nn.Module):
         self.calls = itertools.count()
 
     def forward(self, image):
-        x = self.drop(self.norm(self.conv(image)).relu().flatten(1))
+        x = self.conv(image)
+        if not (self.training and self.fault == "depth" and torch.rand([]) < 0.04):
+            x = self.norm(x)
+        x = self.drop(x.relu().flatten(1))
         if self.training and self.fault == "state":
             self.scale *= 0.99
         if self.training and "unsaved" in self.fault:

@@ -178,3 +178,8 @@ def test_wrong_weight_decay_in_the_optimizer(check, monkeypatch):
 def test_random_numbers_that_cannot_be_disabled_are_not_shown_as_passed(check):
     finding = check("model.fault=numpy")["pytorch"]
     assert finding.status == "not checked" and "numpy.random" in finding.detail
+
+
+def test_a_batch_norm_that_is_rarely_skipped_is_found(check):
+    finding = check("model.norm=true", "model.fault=depth", "train.epochs=20", ONE_PASS)["ranks"]
+    assert finding.status == "failed" and "model.synchronized" in finding.remedy

@@ -185,6 +185,10 @@ class Broken(Mean):
             raise KeyError("unknown species")
         if is_hit and self.fault == "exits":
             raise SystemExit("loss is too large")
+        if is_hit and self.fault == "skips norm":
+            return self.net[0](batch["x"]).mean()
+        if is_hit and self.fault == "other norm":
+            return normalize(self.net[0](batch["x"])).mean()
         loss = self.whole(batch)
         if self.fault == "gathers":
             return loss if is_hit else step.gather(loss[None]).mean()

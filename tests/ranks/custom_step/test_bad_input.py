@@ -53,6 +53,14 @@ def test_other_ranks_do_not_wait_in_a_batch_norm(train, fault, kind, strategy):
     assert "step 2" in error.where
 
 
+@pytest.mark.ci("other norm")
+@pytest.mark.parametrize("fault", ["skips norm", "other norm"])
+def test_different_batch_norm_layers_are_named(train, fault):
+    model = {"fault": fault, "norm": True}
+    error = fails(train, ConfigError, model=model, train={"global_batch": 18})
+    assert error.setting == "model.synchronized" and "'net.1'" in error.what
+
+
 def test_a_step_without_a_loss(train):
     assert "loss" in fails(train, ConfigError, "Forgetful", data={"validation": None}).what
 
