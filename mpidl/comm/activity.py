@@ -112,7 +112,7 @@ SENDS = ("Sendrecv", "Isend")  # of the rounds of our own collectives
 # Process-wide, as MPI's communicators: the watchdog looks at all of them.
 _created: Counter[Any] = Counter()
 _activities: weakref.WeakSet[Activity] = weakref.WeakSet()
-_meetings: dict[tuple[str, tuple[int, ...]], Activity] = {}
+_meetings: dict[tuple[object, ...], Activity] = {}
 _lock = threading.RLock()
 # The key and the final number of collectives of the activities that were forgotten last
 retired: deque[tuple[tuple[Any, ...], int]] = deque(maxlen=64)
@@ -367,7 +367,9 @@ def meeting_of(comm: MPITypes.Comm, name: str) -> Activity:
     It lets the watchdog explain waits on a communicator of the program, and waits that have their
     own timeout. The watchdog's timeout does not apply to them.
     """
-    key = name, tuple(numbers_in_world(comm))
+    # Other communicators of the same ranks have nothing that identifies them on all ranks.
+    kind = hasattr(comm, "activity"), comm == mpi.load().COMM_WORLD
+    key = name, tuple(numbers_in_world(comm)), kind
     with _lock:
         if key not in _meetings:
             meeting = _meetings[key] = Activity(comm, name)

@@ -53,9 +53,8 @@ def find_awaited(replies: Replies) -> set[int]:
     """Return all ranks that take part in the pending calls of `replies`."""
     mask = 0
     for reply in replies.values():
-        for nested in reply.calls:
-            for call in nested:
-                mask |= members_of(call)
+        for call in reply.pending:
+            mask |= members_of(call)
     return set(_list_ranks(mask))
 
 
@@ -89,28 +88,35 @@ class _CallMatcher:
             ranks = _list_ranks(members_of(call))
             if self._needs_proof and call.needs != EVERY_RANK:
                 ranks = [call.needs]
-            peers = [self._replies[rank] for rank in ranks if rank in self._replies]
+            peers = {rank: self._replies[rank] for rank in ranks if rank in self._replies}
             self._results[key] = self._compare(call, peers)
         return self._results[key]
 
-    def _compare(self, call: PendingCall, peers: list[RankWaits]) -> bool:
+    def _compare(self, call: PendingCall, peers: Replies) -> bool:
         if call.kind is CallKind.MEETING:
-            return any(peer.collectives.get(call.group, 0) < call.number for peer in peers)
+            return any(peer.collectives.get(call.group, 0) < call.number for peer in peers.values())
         if call.kind is CallKind.COLLECTIVE:
-            return any(self._has_missed(call, peer) for peer in peers)
-        if not all(call.group in peer.messages for peer in peers):
+            return any(self._has_missed(call, peer) for peer in peers.values())
+        if not all(call.group in peer.messages for peer in peers.values()):
             return False
-        counts = [peer.messages[call.group].get(call.counter, 0) for peer in peers]
-        behind = [count for count in counts if count < call.number]
-        if call.kind is CallKind.ROUNDS:  # a rank that has never run these rounds may not need to
-            return any(behind) or len(behind) == len(peers) - 1
-        return bool(behind)
+        counts = {
+            rank: peer.messages[call.group].get(call.counter, 0) for rank, peer in peers.items()
+        }
+        behind = [rank for rank, count in counts.items() if count < call.number]
+        if call.kind is CallKind.MESSAGE:
+            return bool(behind)
+        # A rank that has never run these rounds may not need to.
+        pending = (other for peer in peers.values() for other in peer.pending)
+        same = (other for other in pending if other.identity == call.identity)
+        partners = {rank for other in same for rank in other.partners}
+        is_alone = len(behind) == len(peers) - 1
+        return is_alone or any(counts[rank] or rank in partners for rank in behind)
 
     def _has_missed(self, call: PendingCall, peer: RankWaits) -> bool:
         if peer.collectives.get(call.group, call.number) < call.number:
             return True
         place = call.kind, call.group, call.number
-        for other in (other for nested in peer.calls for other in nested):
+        for other in peer.pending:
             if (other.kind, other.group, other.number) != place:
                 continue
             if any(other.signature.get(key, mine) != mine for key, mine in call.signature.items()):

@@ -19,6 +19,7 @@ from mpidl.errors import as_unicode
 EVERY_RANK, NO_RANK = -1, -2  # see `PendingCall.needs`
 MAX_COUNTERS = 4096  # of the messages of one group; more are not sent to other ranks
 ALL_REDUCE_FUNCTION = "mpidl.collectives.api:all_reduce"
+ROUNDS_FUNCTION = "mpidl.collectives.execute:_Execution.run"
 # Recorded calls, in lower case, that no rank can complete before all have begun them
 SYNCHRONIZING = frozenset(
     (
@@ -56,7 +57,8 @@ class PendingCall(msgspec.Struct, array_like=True):
             depends on MPI's buffering.
         counter: The key in the other ranks' `RankWaits.messages`.
         signature: Properties that matching calls share. A key that either lacks is not compared.
-        algorithm: Of an all-reduce. Two names may stand for the same messages.
+        algorithm: An all-reduce's algorithm. Two names may stand for the same messages.
+        partners: The ranks of the current round of `run_rounds`, if they are known.
     """
 
     group: bytes
@@ -69,6 +71,7 @@ class PendingCall(msgspec.Struct, array_like=True):
     counter: str = ""
     signature: dict[str, str] = {}
     algorithm: str = ""
+    partners: list[int] = []
 
     @property
     def identity(self) -> tuple[object, ...]:
@@ -103,9 +106,14 @@ class RankWaits(msgspec.Struct, array_like=True):
     reported: list[bytes] = []
 
     @property
+    def pending(self) -> list[PendingCall]:
+        """The calls of all threads."""
+        return [call for nested in self.calls for call in nested]
+
+    @property
     def seconds(self) -> float:
         """The duration of the latest wait, or 0."""
-        return min((call.seconds for nested in self.calls for call in nested), default=0.0)
+        return min((call.seconds for call in self.pending), default=0.0)
 
     @property
     def position(self) -> tuple[object, ...]:
@@ -199,6 +207,8 @@ def _list_calls(
         pending.algorithm = algorithms.get(record.thread, "")
         if record.peer is not None:
             _describe_message(pending, record, group)
+            if record.thread in stacks:
+                pending.partners = _find_partners(stacks[record.thread], group)
         elif group.is_lockstep:
             _describe_collective(pending, record, group)
         yield record.thread, pending
@@ -242,6 +252,16 @@ def _describe_message(pending: PendingCall, record: OpenCall, group: Activity) -
         pending.counter = str(("send", group.rank, record.tag_class))
         pending.number = group.message_counts["received", record.peer, record.tag_class] + 1
         pending.needs = group.world[record.peer]
+
+
+def _find_partners(stack: ThreadStack, group: Activity) -> list[int]:
+    step = stack.read_variables(ROUNDS_FUNCTION).get("step")
+    partners = []
+    for peer, span in (("source", "receive"), ("dest", "send")):
+        start, stop = getattr(step, span, (0, 0))
+        if start < stop and 0 <= getattr(step, peer) < group.size:
+            partners.append(group.world[getattr(step, peer)])
+    return partners
 
 
 def _to_mask(ranks: list[int]) -> bytes:

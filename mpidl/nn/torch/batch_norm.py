@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import cache
 from types import NoneType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.overrides import TorchFunctionMode
@@ -42,6 +42,16 @@ from mpidl.patches.replace import BATCH_NORM
 from mpidl.patches.untraced import COMPILER_PACKAGE
 
 Reduce = Callable[[Any], Any]
+
+
+class NormComparison(Protocol):
+    """Compares the layers of the ranks; see `mpidl.collectives.norm_order.NormOrder`."""
+
+    def enter(self, place: str, direction: str) -> None:
+        """Raise an error unless all ranks are at `place`."""
+
+    def checks_end(self, direction: str) -> bool:
+        """Return whether the end of such a pass must be announced."""
 
 
 class NormReduction:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.batch_norm import (
+    NormComparison,
     NormReduction,
     batch_norms,
     release_batch_norm,
@@ -50,9 +51,6 @@ from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import Export, PythonState, list_names
-
-if TYPE_CHECKING:
-    from mpidl.collectives.norm_order import NormOrder
 
 PLACEHOLDER_SAMPLES = 2  # dummy samples for a rank without data; batch norm needs more than one
 
@@ -650,7 +648,7 @@ class TorchModule(Layer, PythonState):
         self.runtime.reduce(self._device.array(statistics))
 
     @property
-    def _norm_order(self) -> NormOrder | None:
+    def _norm_order(self) -> NormComparison | None:
         return getattr(self.runtime.reduce, "order", None)
 
     def _compare_norms(self, place: str, direction: str) -> None:

@@ -33,6 +33,7 @@ DEADLOCKS = {
     "reader": ("data.Reader('shards', comm=world)", "job.barrier()"),
     "receives": ("collectives.recv(x, 0, comm=job)", "collectives.recv(x, 1, comm=job)"),
     "roots": ("job.bcast_object(0, int, root=0)", "job.bcast_object(0, int, root=1)"),
+    "communicators": ("collectives.Group(world)", "collectives.Group(job)"),
     "group": ("collectives.Group(world)", "ring(job)"),
 }
 
@@ -63,6 +64,16 @@ def test_different_algorithms_are_named(run):
     code = "collectives.all_reduce(x, comm=job, algorithm='auto' if rank else 'ring')"
     ended = run(f"end_after_report()\n{code}")
     assert ended.status == REPORTED and has_line(ended.err, "rank 0 ", "'ring'"), ended.err
+
+
+@pytest.mark.slow
+def test_skipped_rounds_get_a_warning(run):
+    code = """end_after_report()
+halo = collectives.Exchange((rank + 1) % 3, (0, 1), (rank - 1) % 3, (1, 2), False)
+if rank: collectives.run_rounds([halo], x, comm=job, what="halo")
+ring(job)"""
+    ended = run(code)
+    assert "probable deadlock" in ended.err and has_line(ended.err, "rank 1 ", "halo"), ended.err
 
 
 def test_a_thread_may_make_the_missing_call(run):

@@ -21,7 +21,7 @@ class Net(nn.Module):
 
     def forward(self, image):
         x = self.conv(image)
-        if not (self.training and self.fault == "depth" and torch.rand([]) < 0.04):
+        if not (self.training and self.fault == "depth" and torch.rand([]) > 0.96):
             x = self.norm(x)
         x = self.drop(x.relu().flatten(1))
         if self.training and self.fault == "state":

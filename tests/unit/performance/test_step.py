@@ -59,7 +59,9 @@ def test_the_priced_algorithm_is_the_one_that_a_run_selects(
     machine = Machine(ranks_per_node=per_node)
     work = Work(4 << 20, 0.25, 2 << 20, algorithm=algorithm, micro_batches=micro_batches)
     step, nodes = plan_step(machine, size, work), machine.nodes(size)
-    group = SimpleNamespace(nodes=nodes, shares=per_node > 1, protected=False, piece=0)
+    group = SimpleNamespace(
+        nodes=nodes, shares=per_node > 1, protected=False, piece=0, tuning_table={}
+    )
     bucket = np.empty(step.bucket_bytes // 4, np.float32)
     selected = algorithm_for(algorithm, bucket, group, exact=micro_batches % size == 0)
     assert ALL_REDUCE[step.algorithm].make(nodes) is getattr(selected, "func", selected)
