@@ -178,7 +178,31 @@ class Negotiator:
         self._joined: list[int] = []
         self._hold_until = math.inf  # when the calls that are held now must run
         self._holds_callers = False  # whether main threads must wait until this round has ended
+        self._has_begun_round = False  # see `try_barrier`
         mpi.before_finalize(self._at_exit)
+
+    def try_barrier(self, label: str, digest: int) -> bool:
+        """Return whether all ranks make this call with one digest, and have no other call pending.
+
+        This takes a fraction of the time of `synchronize_ranks`, which must follow a result of
+        False: for the other ranks, the comparison was the beginning of a round.
+        """
+        with self._changed:
+            if self._pending or self._driving or self._has_begun_round:
+                return False
+            self._driving = True
+        try:
+            with self.group.during(label):
+                is_equal = self._is_equal(digest)
+            if not is_equal:
+                self._has_begun_round = True
+                self.group.count -= 1  # `_negotiate` counts this round
+            return is_equal
+        finally:
+            with self._changed:
+                self._driving = False
+                if self._pending:
+                    self._changed.notify_all()
 
     def submit(self, request: CallRequest, payload: Any = None, name: str | None = None) -> Call:
         """Register a collective call. It makes progress after `start`, or during `wait`.
@@ -349,11 +373,15 @@ class Negotiator:
             states = JOIN in self._pending, is_stuck, is_waiting, is_urgent
             message, self._unsent = RoundMessage(self._unsent, *states), []
         digest = int.from_bytes(hashlib.blake2b(objects.pack(message), digest_size=7).digest())
+        if not self._has_begun_round and self._is_equal(digest):
+            return [message] * self.group.size
+        self._has_begun_round = False
+        return objects.allgather(self.group.comm, message, RoundMessage)
+
+    def _is_equal(self, digest: int) -> bool:
         extremes, MPI = np.array([digest, -digest], np.int64), mpi.load()
         self.group.comm.Allreduce(MPI.IN_PLACE, extremes, op=MPI.MAX)
-        if extremes[0] == -extremes[1]:
-            return [message] * self.group.size
-        return objects.allgather(self.group.comm, message, RoundMessage)
+        return bool(extremes[0] == -extremes[1])
 
     def _break_deadlock(self) -> None:
         """Fail the pending calls when each rank waits for a call that other ranks have not made."""

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from mpidl import distributed as dist
-from mpidl.collectives.norm_order import SAME_PATH
+from mpidl.collectives.norm_order import SAME_PATH, hash_place
 from mpidl.distributed.groups import resolve_group
-from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
+from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
 from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
 from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
@@ -47,7 +47,9 @@ class _LoopReduction(NormReduction):
         optimizer step in the same series of calls, which then does not match.
         """
         members = resolve_group(group_of(self._process_set))
-        synchronize_ranks(members, CallRequest(place, allows_join=members.joinable, remedy=REMEDY))
+        if not negotiator_of(members).try_barrier(place, hash_place(place)):
+            request = CallRequest(place, allows_join=members.joinable, remedy=REMEDY)
+            synchronize_ranks(members, request)
 
     def name_weight(self, weight: torch.Tensor | None) -> str:
         """Return the name that a distributed optimizer of all ranks has for a weight."""

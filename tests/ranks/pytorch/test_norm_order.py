@@ -1,10 +1,12 @@
 """In a user's loop, synchronized batch norm rejects ranks that are in different layers."""
 
 import copy
+from functools import partial
 
 import pytest
 
 from mpidl import distributed as dist
+from mpidl.distributed.groups import resolve_group
 from mpidl.errors import CollectiveError
 from tests.support.raising import raises
 
@@ -68,6 +70,15 @@ def test_layers_of_equal_size_are_distinguished(make, name, x):
     module(x, 1)
     with raises(CollectiveError, match=name):
         module(x, dist.rank() % 2)
+
+
+def test_named_calls_may_be_pending_on_some_ranks(x):
+    module = distribute(Paths())
+    start = partial(hvd.allreduce_async, torch.ones(1), name="beside")
+    handle = start() if dist.rank() else None
+    module(x, 0).mean().backward()
+    assert hvd.synchronize(start() if handle is None else handle) == 1
+    assert len(set(dist.all_gather_object(resolve_group(None).negotiator.group.count))) == 1
 
 
 def test_equal_modules_are_distinguished(x):
