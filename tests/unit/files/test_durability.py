@@ -15,6 +15,7 @@ from mpidl import checkpoint as ckpt
 from mpidl import nn, save_model
 from mpidl.api.run import Run
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.checkpoint import companions
 from mpidl.checkpoint.retention import link_final_as_best, signature_path
 from mpidl.cli.main import main
 from mpidl.data import ShardWriter
@@ -25,9 +26,11 @@ from mpidl.data.staging.environment import PACK, stage_environment
 from mpidl.data.staging.stage import stage
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.data.storage.locations import StageConfig
-from mpidl.files import folders, sync, write_file
+from mpidl.files import folders, publish_new, sync, write_file
+from mpidl.files.sharedfs import PAGE
 from mpidl.files.threads import OptionalThread
 from mpidl.inference.export.folder import HuggingFaceFolder
+from mpidl.inference.results import answers
 from mpidl.inference.results.journal import list_journals
 from mpidl.inference.results.store import PredictionFile
 from mpidl.launch.files import saving
@@ -185,6 +188,15 @@ def test_a_run_its_copy_and_its_results(cuts, context, tmp_path):
     cuts.assert_durable("a.safetensors")
 
 
+def test_the_checkpoint_of_a_second_network(cuts):
+    first = ckpt.checkpoint_path(Path("saved"), 1)
+    companions.prepare_companion(first, "critic")
+    write_file(companions.companion_path(first, "critic", "token"), b"a checkpoint")
+    write_file(first, b"the commit")
+    companions.publish_companion(first, "critic", "token", 0, is_new=True)
+    cuts.assert_durable(first, "saved/critic")
+
+
 def test_a_saved_model(cuts):
     model = nn.Model([nn.Dense(2)], (3,), NumpyOps())
     model.parameters.initialize(1)
@@ -202,7 +214,8 @@ def test_the_state_of_a_pytorch_loop(cuts):
 
 
 def test_the_journal_of_a_prediction_follows_its_chunks(cuts, context):
-    store = PredictionFile(Path("out.h5"), LAYOUT, context, restart=False)
+    layout = replace(LAYOUT, samples=4 * PAGE, chunk=PAGE)  # the journal itself holds partial pages
+    store = PredictionFile(Path("out.h5"), layout, context, restart=False)
     parts = store._parts
     journals = []
 
@@ -217,6 +230,19 @@ def test_the_journal_of_a_prediction_follows_its_chunks(cuts, context):
     store.close()
     cuts.assert_durable(parts.folder)
     assert journals
+
+
+def test_the_answers_of_a_running_generation(cuts, monkeypatch):
+    monkeypatch.setattr(answers, "SYNC_SECONDS", -1)
+    unchanged = [lambda name, row, answer: answer] * 2
+    answers.KeptAnswers(answers.AnswerFiles(cuts.root, *unchanged)).keep(3, b"an answer")
+    cuts.assert_durable(*cuts.root.iterdir())
+
+
+def test_a_file_that_must_not_replace_another(cuts, links):
+    Path("new.partial").write_text("content")
+    assert publish_new(Path("new.partial"), Path("new"))
+    cuts.assert_durable("new")
 
 
 def test_an_exported_folder_and_its_replacement(cuts):
