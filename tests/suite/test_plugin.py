@@ -160,7 +160,7 @@ def test_a_sample_has_every_function_and_feature_and_the_cases_in_turn(collect, 
 
 @pytest.mark.parametrize(("knows_base", "most_commits"), [(True, 350), (False, 100)])
 def test_successive_runs_of_ci_skip_no_slice(knows_base, most_commits):
-    counts = accumulate(random.Random(0).choices(range(1, most_commits + 1), k=60), initial=0)
+    counts = accumulate(random.Random(0).choices(range(1, most_commits + 1), k=60), initial=3000)
     lines = ["--slice=0 --sample=0"]
     for before, after in pairwise(counts):
         command = [ROOT / ".ci/slices", str(before if knows_base else after), str(after)]

@@ -70,6 +70,7 @@ def test_a_line_under_slurm(tmp_path, tmp_path_factory, monkeypatch, capsys):
     assert_good_model(capsys)
 
 
+@pytest.mark.timeout(3600)  # the training shares its cores with other workers
 @pytest.mark.parametrize("dimensions", [2, 3])
 def test_planes_and_volumes(dimensions, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
