@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from mpidl.collectives import Group
-from mpidl.comm import activity, mpi
+from mpidl.comm import mpi
 from tests.support.thread_ranks import ThreadComm, ThreadGroup, ThreadJob, run_job
 
 ASYNCHRONOUS = "mpidl.sync.asynchronous"
@@ -105,12 +105,8 @@ def _simulate_groups(patch, piece):
         group.node_count = len(set(hosts))
         group.piece = piece if group.node_count > 1 else 0
 
-    def number_ranks(comm, original=activity.numbers_in_world):
-        return comm.world if isinstance(comm, ThreadComm) else original(comm)
-
     connect_process = Group._connect
     patch.setattr(Group, "_connect", connect)
-    patch.setattr(activity, "numbers_in_world", number_ranks)
 
 
 def _share_array(comm, count, dtype):

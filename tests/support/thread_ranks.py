@@ -11,10 +11,11 @@ from dataclasses import replace
 from functools import partial, reduce
 
 import numpy as np
+import pytest
 
 import mpidl
 from mpidl.collectives import Group
-from mpidl.comm import mpi
+from mpidl.comm import activity, mpi
 from mpidl.comm.context import using_ranks
 from tests.support.turns import Deadlock, Scheduler
 
@@ -239,7 +240,13 @@ def run_job(job, function):
         comm = ThreadComm(job, rank, list(range(size)))
         results[rank] = function(replace(process, comm=comm, rank=rank, size=size))
 
-    with using_ranks(mpidl.init()) as process:  # restores the default, which the ranks share
+    def number_ranks(comm, original=activity.numbers_in_world):
+        return comm.world if isinstance(comm, ThreadComm) else original(comm)
+
+    # `using_ranks` restores the default, which the ranks share.
+    with using_ranks(mpidl.init()) as process, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(activity, "numbers_in_world", number_ranks)
+        patch.setattr(activity, "_meetings", {})
         for rank in range(size):
             job.spawn(rank, partial(run, rank))
         job.run()
