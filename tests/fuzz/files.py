@@ -271,9 +271,9 @@ def _metrics(folder: Path) -> Target:
     return Target([seed], by_file(folder / "metrics.jsonl", read_metrics))
 
 
-@target("table of measured algorithms", "mpidl.collectives.dispatch")
+@target("table of measured algorithms", "mpidl.collectives.tuning")
 def _table(folder: Path) -> Target:
-    from mpidl.collectives.dispatch import TABLE_VERSION, load_table
+    from mpidl.collectives.tuning import TABLE_VERSION, load_table
 
     rows = {"2x1": [[1024, "ring"], [4096, "rabenseifner"]]}
     seed = json.dumps({"version": TABLE_VERSION, "all_reduce": rows}).encode()
