@@ -39,3 +39,4 @@ class ModuleCall(msgspec.Struct, frozen=True):
     kept: _Count
     created: _Count
     validation_samples: _Count = 0
+    is_contiguous: bool | msgspec.UnsetType = msgspec.UNSET  # stored only if it is true

@@ -221,7 +221,10 @@ class Meta(msgspec.Struct, frozen=True):
         """Return metadata of the current version, with empty values for the omitted fields."""
         empty: dict[str, Any] = {"epoch": 0, "epoch_step": 0, "best_score": None}
         empty |= {"version": SHARED_FILES_VERSION, "inputs": {}, "parameters": {}, "metrics": {}}
-        return cls(step=step, config=config, **empty | fields)
+        fields = empty | fields
+        if (call := fields.get("module_call")) and call.is_contiguous is True:
+            fields["version"] = max(fields["version"], LOOP_STATE_VERSION)
+        return cls(step=step, config=config, **fields)
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from mpidl.nn.torch.snapshot.walk import display_name
 from mpidl.nn.torch.state import stored
 from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import SUM, TorchReductions, divide_or_zero, to_number
-from mpidl.nn.torch.tensors import to_array, to_tensor, transpose_series
+from mpidl.nn.torch.tensors import contiguous_copy, to_array, to_tensor, transpose_series
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
@@ -94,6 +94,7 @@ class TorchLoss(Loss, PythonState):
         # scale of a mean, and makes the weight of a loss without masks exactly its samples.
         self._unit = 1.0
         self._is_trial = False
+        self._is_contiguous = False  # whether the function needs such tensors, as `view` does
 
     def layers(self) -> list[Layer]:
         """Return the layers to append to the model so that the loss's parameters are trained."""
@@ -109,7 +110,13 @@ class TorchLoss(Loss, PythonState):
         self.is_reproducible = not self._attributes.unstable
         trial._is_trial, trial.has_weights = True, self.has_weights
         trial.transposes_series = self.transposes_series
-        call(trial)
+        try:
+            call(trial)
+        except MpidlError as error:
+            if not failures.concerns_strides(error):
+                raise
+            self._is_contiguous = trial._is_contiguous = True
+            call(trial)
         self._intercepts, self._unit = trial._intercepts, trial._unit
         self.depends_on_split = trial.depends_on_split
         self._attributes.restore((), self._stored)  # of an object from the user's file
@@ -194,6 +201,8 @@ class TorchLoss(Loss, PythonState):
         """Call the user's function, with series in the order of the module."""
         if self.transposes_series and outputs.dim() == 3:
             outputs, targets = transpose_series(outputs), transpose_series(targets)
+        if self._is_contiguous:
+            outputs, targets = contiguous_copy(outputs), contiguous_copy(targets)
         return self.function(outputs, targets)
 
     def _reduce(self, x: Any, targets: Any, device: str = "") -> _Reduced:

@@ -19,6 +19,7 @@ KEPT = 256 << 20  # bytes: larger blocks are given back
 # While a module is sharded: freed buckets would fragment the heap to several times their size.
 KEPT_IF_SHARDED = 256 << 10
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of mallopt, see malloc.h
+_OLD_MAXIMUM = 32 << 20  # up to glibc 2.34, a larger mmap threshold is rejected
 _CHOSEN = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 # The top three bits of an entry of /proc/self/pagemap: present, swapped, and backed by a file
 _PAGE_KIND, _RESIDENT_FILE = 61, 0b101
@@ -37,7 +38,9 @@ def keep_memory(limit: int = KEPT) -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:  # no glibc
         return False
-    return bool(mallopt(_TRIM_THRESHOLD, limit) and mallopt(_MMAP_THRESHOLD, limit))
+    # Setting only the trim threshold would freeze the other one, which glibc raises by itself.
+    is_set = mallopt(_MMAP_THRESHOLD, limit) or mallopt(_MMAP_THRESHOLD, min(limit, _OLD_MAXIMUM))
+    return bool(is_set and mallopt(_TRIM_THRESHOLD, limit))
 
 
 def release_memory() -> None:

@@ -129,6 +129,11 @@ def transpose_series(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.transpose(-1, -1 - (tensor.dim() == 3)).contiguous()
 
 
+def contiguous_copy(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy in C order. `contiguous` would keep the stride of a single channel."""
+    return tensor.clone(memory_format=torch.contiguous_format)
+
+
 def to_tensor(array: Array, device: TorchDevice = PROCESSORS) -> Any:
     """Return a tensor that shares an array's memory, with PyTorch's axis order."""
     tensor = device.tensor(array)
@@ -163,6 +168,7 @@ class Arguments:
         dtypes: A key of `DTYPES` for each field that is not "float".
         adds_channel: Whether the module itself adds the channel axis to a volume.
         transposes_series: Whether the module takes and returns series as (n, channels, time).
+        is_contiguous: Whether the module needs contiguous inputs, as `x.view(n, -1)` does.
     """
 
     fields: Mapping[str, Shape] = field(default_factory=dict)
@@ -170,6 +176,7 @@ class Arguments:
     dtypes: Mapping[str, str] = field(default_factory=dict)
     adds_channel: bool = False
     transposes_series: bool = False
+    is_contiguous: bool = False
 
     def choices(self) -> Iterator[Arguments]:
         """Yield the input dtype combinations to try on the module, the most likely first."""
@@ -211,6 +218,10 @@ class Arguments:
 
     def call(self, module: Any, inputs: Any) -> Any:
         """Run a module on a tensor, or on a dictionary of the fields."""
+        if self.is_contiguous and self.fields:
+            inputs = {name: contiguous_copy(inputs[name]) for name in self.fields}
+        elif self.is_contiguous:
+            inputs = contiguous_copy(inputs)
         if self.transposes_series:
             if self.fields:
                 inputs = {name: transpose_series(inputs[name]) for name in self.fields}

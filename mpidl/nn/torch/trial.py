@@ -169,11 +169,12 @@ def try_module(
                 return passes(module, candidate, where).run()
         except Exception as error:
             if candidate.arguments.adds_channel and attempts:
-                break  # the first attempts show what is wrong
+                continue  # the first attempts show what is wrong
             if not failures.is_user_error(error):
                 raise
             attempts.append((candidate, error))
-    # A complaint about the dtype of indices only shows that another attempt is the relevant one.
+    # A complaint about strides or the dtype of indices only shows that another attempt is relevant.
+    attempts.sort(key=lambda attempt: failures.concerns_strides(attempt[1]))
     candidate, cause = min(attempts, key=lambda attempt: failures.wants_integers(attempt[1]))
     remedy = "correct the code at the line shown"
     if failures.is_shape_mismatch(cause):
@@ -214,6 +215,10 @@ def _candidates(
         yield TrialInput(shape, choice, dtype, settings)
     if len(shape) > 3 and shape[-1] == 1 and not arguments.fields:
         yield TrialInput(shape, replace(arguments, adds_channel=True), dtypes[0], settings)
+    # Last, because other strides select other kernels, which round differently.
+    if any(has_channels_second(len(size)) for size in (shape, *arguments.fields.values())):
+        for dtype, choice in product(dtypes, arguments.choices()):
+            yield TrialInput(shape, replace(choice, is_contiguous=True), dtype, settings)
 
 
 class TrialPasses:

@@ -18,6 +18,7 @@ _PACKAGE = f"{Path(__file__).parents[3]}/"
 _CALL_WRAPPERS = ("torch/nn/modules/module.py", "torch/utils/_contextlib.py")
 _SHAPE = re.compile(r"shape|channel|size of tensor|dimension|\dD input|Sizes of tensors")
 _INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|found Long|got Long")
+_STRIDES = re.compile(r"contiguous|size and stride|stride 1")
 _GPU = re.compile(r"cuda|cudnn|gpu|nvidia|rocm|triton|xpu|\bhip\b", re.IGNORECASE)
 _HALF = re.compile(r"half|bfloat16|float16|dtype|scalar ?type", re.IGNORECASE)
 
@@ -39,6 +40,11 @@ def is_shape_mismatch(error: BaseException) -> bool:
 def wants_integers(error: Exception) -> bool:
     """Return whether an exception of PyTorch concerns the dtype of indices."""
     return bool(_INDICES.search(str(error)))
+
+
+def concerns_strides(error: BaseException | None) -> bool:
+    """Return whether an exception of PyTorch concerns the memory layout of a tensor."""
+    return bool(_STRIDES.search(str(error)))
 
 
 def may_concern_dtypes(error: BaseException) -> bool:

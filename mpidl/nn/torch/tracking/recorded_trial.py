@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec import UNSET
+
 from mpidl.errors import CheckpointError
 from mpidl.nn.torch.tensors import DTYPES, Arguments
 from mpidl.nn.torch.tracking.effects import Effects
@@ -30,6 +32,7 @@ def record_trial(trial: ModuleTrial, outputs: int, *, is_converted: bool) -> Mod
         flops=trial.flops,
         kept=trial.kept,
         created=trial.created,
+        is_contiguous=trial.input.arguments.is_contiguous or UNSET,
     )
 
 
@@ -42,7 +45,12 @@ def recall_trial(call: ModuleCall, arguments: Arguments, settings: PassSettings)
     if unknown := set(call.field_dtypes.values()).difference(*DTYPES.values()):
         what = f"the checkpoint gives an input of its module the unknown dtype {min(unknown)!r}"
         raise CheckpointError(what, remedy="use the release of mpidl that has written it")
-    arguments = replace(arguments, dtypes=call.field_dtypes, adds_channel=call.adds_channel)
+    arguments = replace(
+        arguments,
+        dtypes=call.field_dtypes,
+        adds_channel=call.adds_channel,
+        is_contiguous=call.is_contiguous is True,
+    )
     effects = Effects(
         harmless=frozenset(call.harmless),
         resized=frozenset(call.resized),
