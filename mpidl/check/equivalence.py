@@ -35,6 +35,7 @@ from mpidl.nn import Dropout
 from mpidl.task import AUTO
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
+from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.optimization.module_optimizers import ModuleOptimizers
 from mpidl.usercode.code import is_code
 
@@ -133,6 +134,8 @@ class Equivalence:
     def __init__(self, trials: Trials, facts: JobFacts, *, is_repeatable: bool) -> None:
         self._trials = trials
         self._config = trials.config
+        if trials.is_split_by_ranks:  # the references then draw the same random numbers
+            self._config = with_micro_batches(trials.config, facts.data_ranks)
         self._facts = facts
         self._is_repeatable = is_repeatable
 
@@ -314,7 +317,7 @@ class Equivalence:
         is_whole = self._facts.is_custom and compare == self._compare_with_pytorch
         if is_whole and (term := self._split_dependence):  # no setting helps on several ranks
             return replace(finding, cause=term.text, remedy=term.remedy)
-        candidates = list(list_experiments(self._config, self._trials.context.size))
+        candidates = list(list_experiments(self._trials.config, self._trials.context.size))
         for size in range(1, len(candidates) + 1):
             for chosen in combinations(candidates, size):
                 if _removes_difference(chosen, compare):

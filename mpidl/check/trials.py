@@ -30,7 +30,7 @@ from mpidl.step import StepContext
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts, assemble
-from mpidl.train.micro_batches import with_micro_batches
+from mpidl.train.micro_batches import BY_DEFAULT, with_micro_batches
 from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.step.engine import StepBatch
 from mpidl.train.torch_flags import torch_flags
@@ -178,12 +178,14 @@ class Trials:
     Attributes:
         config: The job, without the settings that only cost time or write elsewhere, and with
             the most exact and repeatable arithmetic.
+        is_split_by_ranks: Whether only `defaults` has given the job one pass per rank.
     """
 
     def __init__(self, config: Config, context: Context, scratch: Path, steps: int) -> None:
         config = apply_defaults(config)
         self.context = context
         self.steps = steps
+        self.is_split_by_ranks = False
         self._scratch = scratch
         self._runs = 0
         self._recorded: dict[tuple[str, bool], list[RecordedStep]] = {}
@@ -242,6 +244,7 @@ class Trials:
         trainer = Trainer(config, self.context, say=current_writer(), observers=[])
         trainer.callbacks.disable()
         if not self.config.train.sets_micro_batches:  # the first run is the job as it is given
+            self.is_split_by_ranks = trainer.parts.unsplit_reason == BY_DEFAULT
             chosen = trainer.config.train
             split = chosen.micro_batches, chosen.round_micro_batches
             self.config = with_micro_batches(self.config, *split)

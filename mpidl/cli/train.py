@@ -181,8 +181,10 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
 
 def _describe_run(trainer: Trainer) -> str:
     """Return the first log line: model, data, ranks and device."""
+    from mpidl.train.micro_batches import BY_DEFAULT
+
     context, parts = trainer.context, trainer.parts
-    is_unsplit = parts.unsplit_reason and parts.feed.micro_batches == 1
+    is_unsplit = parts.unsplit_reason not in ("", BY_DEFAULT) and parts.feed.micro_batches == 1
     reason = f" ({parts.unsplit_reason})" if is_unsplit else ""
     passes = parts.plan.passes * parts.plan.workers
     custom = "train" in trainer.config.data.custom_splits

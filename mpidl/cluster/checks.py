@@ -42,7 +42,7 @@ from mpidl.nn.torch.tracking.failures import may_need_gpu
 from mpidl.storage import site_security
 from mpidl.task import regrid
 from mpidl.task.spec import CUSTOM
-from mpidl.train.micro_batches import plan_for_gpus
+from mpidl.train.micro_batches import plan_micro_batches
 from mpidl.train.optimization.build import find_configuring_layer
 from mpidl.train.rehearsal import plan_mesh, rehearse
 
@@ -135,7 +135,7 @@ def _check_from_manifests(
     """
     has_step, data, sync = is_custom(config), config.data, config.sync
     config = replace(config, parallel=config.parallel.over(ranks), data=replace(data, workers=0))
-    config = plan_for_gpus(config) if on_gpus else config
+    config = plan_micro_batches(config, on_gpus=on_gpus)
     mesh, model = plan_mesh(config, ranks), None
     precision = "float32" if on_gpus else config.train.precision
     samples = sum(manifests[place].samples for place in data.folders if place in manifests)

@@ -244,6 +244,12 @@ DEFAULTS: dict[str, tuple[Default | Behavior, ...]] = {
     ),
     "0.12": (
         Behavior(
+            "one_pass",
+            "without `train.micro_batches`, a pipeline, `[privacy]` or fine-tuning",
+            "makes one pass per rank on CPUs too, which is faster, but needs more memory and "
+            "rounds differently on each number of ranks",
+        ),
+        Behavior(
             "used_up_skips",
             "in a fleet loop under `parameter_server`",
             "uses up a step that the loop skips, instead of repeating it",

@@ -36,6 +36,7 @@ from mpidl.task import InputSpec
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
+from mpidl.train.micro_batches import BY_DEFAULT
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.former_release import (
     SavedChoices,
@@ -152,6 +153,8 @@ class Assembler:
 
     def revise_for_memory(self, parts: Parts) -> bool:
         """Split the batch after all, if the one micro-batch that was chosen is too large."""
+        if parts.unsplit_reason == BY_DEFAULT and parts.plan.workers >= self._micro_batches:
+            return False  # the split would not make a pass smaller
         if not parts.unsplit_reason or fits_memory(parts):
             return False
         self._micro_batches = int(self._original.train.micro_batches)

@@ -9,14 +9,17 @@ from msgspec.structs import replace
 
 from mpidl.backend import Ops
 from mpidl.config import Config
+from mpidl.config.defaults import has_default
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.modeling.python_state import modules_of
 from mpidl.nn import Model
 from mpidl.train.feed.data_sets import DataSets
+from mpidl.usercode.code import SHIPPED
 from mpidl.usercode.construction import construction_options
 from mpidl.usercode.python_state import list_names
 
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
+BY_DEFAULT = "the defaults select one pass per rank"
 
 
 def with_micro_batches(config: Config, count: int, rounds: bool | None = None) -> Config:
@@ -52,6 +55,8 @@ def choose_micro_batches(
         reason = _agree(data, _find_reason(model))
         if has_step and not reason:
             reason = _agree(data, _describe_state(_try_training_step(config, model, data)))
+        if not reason and prefers_one_pass(config):
+            reason = BY_DEFAULT
         if 0 < saved <= config.train.global_batch:
             return with_micro_batches(config, saved), reason
     return with_micro_batches(config, 1 if reason else config.train.micro_batches), reason
@@ -61,11 +66,23 @@ def _may_be_unsplit(config: Config) -> bool:
     return config.parallel.pipeline == 1 and not config.privacy.is_on
 
 
-def plan_for_gpus(config: Config) -> Config:
-    """Return the result of `choose_micro_batches` in a job with GPUs, on a node without any."""
-    if config.train.sets_micro_batches or config.backend.name == "numpy":
+def prefers_one_pass(config: Config) -> bool:
+    """Return whether `defaults` gives a new run one pass per rank, whatever its model does.
+
+    Fine-tuning keeps its micro-batches, because memory is usually its limit.
+    """
+    if config.train.sets_micro_batches or config.model.weights or config.model.name in SHIPPED:
+        return False
+    return _may_be_unsplit(config) and has_default(config.defaults, "one_pass")
+
+
+def plan_micro_batches(config: Config, *, on_gpus: bool) -> Config:
+    """Predict the result of `choose_micro_batches`, without the job's model and devices."""
+    if config.train.sets_micro_batches or not _may_be_unsplit(config):
         return config
-    return with_micro_batches(config, 1) if _may_be_unsplit(config) else config
+    if prefers_one_pass(config) or (on_gpus and config.backend.name != "numpy"):
+        return with_micro_batches(config, 1)
+    return config
 
 
 def _agree(data: DataSets, reason: str) -> str:

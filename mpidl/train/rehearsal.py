@@ -33,7 +33,7 @@ from mpidl.parallel.ranks import Division
 from mpidl.parallel.samples import RankInGroup
 from mpidl.sync import RunInfo, Strategy, SynchronousStrategy
 from mpidl.train.assemble import Parts, assemble_on, open_data
-from mpidl.train.micro_batches import plan_for_gpus
+from mpidl.train.micro_batches import plan_micro_batches
 from mpidl.train.state.former_release import follow_checkpoint, using_resumed_base
 from mpidl.train.state.position import choose_best_metric
 from mpidl.train.state.restorer import Restorer
@@ -137,7 +137,7 @@ def rehearse(config: Config, ranks: int, *, on_gpus: bool) -> Iterator[Parts]:
 def _rehearse(config: Config, context: Context, *, on_gpus: bool) -> Iterator[Parts]:
     wanted = replace(config, parallel=config.parallel.over(context.size))
     wanted = apply_defaults(follow_checkpoint(wanted, context, resumes=True))
-    wanted = plan_for_gpus(wanted) if on_gpus else wanted
+    wanted = plan_micro_batches(wanted, on_gpus=True) if on_gpus else wanted
     config = replace(wanted, stage=StageConfig(), data=replace(wanted.data, workers=0))
     if config.data.driver.startswith("mpio"):  # check that it applies, but read without it
         open_data(config, context)[0].close()

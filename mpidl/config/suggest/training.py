@@ -142,7 +142,7 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
 
 def suggest_micro_batches(count: int) -> Setting:
     """Return a commented-out `micro_batches`, so that the run chooses a value for its model."""
-    why = "gradient accumulation; by default 4, or 1 on GPUs and with batch norm"
+    why = "gradient accumulation; needs less memory, but is slower"
     return Setting("micro_batches", count, why, active=False)
 
 
