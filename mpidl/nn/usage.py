@@ -94,6 +94,9 @@ class Binding(Protocol):
     def add_usage(self, usage: ParameterUsage) -> None:
         """Add the parameter use that was recorded since the last `end_step` to `usage`."""
 
+    def find_only_unused(self) -> frozenset[int] | None:
+        """Return the indices of the unused parameters, or None if `add_usage` may add more."""
+
     def inspect(self, name: str) -> ParameterChange:
         """Return how this rank has changed and used a trainable parameter in this step."""
 

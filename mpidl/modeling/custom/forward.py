@@ -80,6 +80,20 @@ def diverged(first: tuple[int, int], second: tuple[int, int], where: str) -> Con
     return ConfigError(what, where=where, setting="model.name", remedy=remedy)
 
 
+@dataclass(frozen=True)
+class ExpectedReturn:
+    """Lets an all-reduce that is needed anyway replace the next `BatchPeers.agree`.
+
+    Attributes:
+        terms: The number of loss terms that all ranks expect.
+        confirm: Takes whether this rank has returned them, and returns whether all ranks have.
+            Collective.
+    """
+
+    terms: int
+    confirm: Callable[[bool], bool]
+
+
 class BatchPeers:
     """Communication between the ranks that process the same global batch.
 
@@ -90,6 +104,7 @@ class BatchPeers:
 
     Attributes:
         is_expected: The other ranks will call `agree` next, so `fail` can reach them.
+        expected_return: Applies to the next `agree` or `fail`. It must be the same on all ranks.
     """
 
     def __init__(
@@ -108,6 +123,7 @@ class BatchPeers:
             else None
         )
         self._exact = exact
+        self.expected_return: ExpectedReturn | None = None
         self.is_expected = False
 
     @property
@@ -128,6 +144,10 @@ class BatchPeers:
         """
         if self._group is None:
             return state or (PassEvent.RETURN, 1)
+        if self.expected_return is not None:
+            expected = PassEvent.RETURN, self.expected_return.terms
+            if self._confirm(state in (None, expected)):
+                return expected
         row = [_NEUTRAL] * 4 if state is None else [*state, -state[0], -state[1]]
         failed, *extremes = self._maximum([0, *row])
         highest, lowest = (extremes[0], extremes[1]), (-extremes[2], -extremes[3])
@@ -149,8 +169,14 @@ class BatchPeers:
     def fail(self) -> None:
         """Tell the other ranks to abort the step, if they are still in its forward passes."""
         if self.is_expected and self._group is not None:
+            self._confirm(False)
             self._maximum([1, *[_NEUTRAL] * 4])
         self.is_expected = False
+
+    def _confirm(self, has_returned: bool) -> bool:
+        expected = self.expected_return
+        self.expected_return = None
+        return expected is not None and expected.confirm(has_returned)
 
     def _maximum(self, values: list[int]) -> list[int]:
         assert self._group is not None
@@ -232,6 +258,7 @@ class ForwardPasses:
 
     Attributes:
         gathers: The results of the calls of `step.gather` so far.
+        passes: The passes of the latest round of `run_all`.
         is_deferred: Whether `finish` must be called.
     """
 
@@ -254,6 +281,7 @@ class ForwardPasses:
         self._where = f"{layer.title}, {method}"
         self._first = 0  # index of this rank's first micro-batch among those that have run
         self._is_running = self.is_deferred = False
+        self.passes: list[MicroPass | None] = []
         self.gathers: list[list[GatheredTensor]] = []
 
     def prepare_repeats(self) -> None:
@@ -270,14 +298,15 @@ class ForwardPasses:
 
         Args:
             calls: None for a micro-batch without samples.
-            may_defer: The backward pass has no collectives, so it need not wait for the other
-                ranks if the loss has one term. The caller then runs `finish` after it.
+            may_defer: Do not wait for the other ranks if the loss has one term. The caller then
+                runs `finish` before its next collective.
 
         Returns:
             The passes of the first or of all micro-batches, and the number of terms of the loss.
         """
         while True:
             passes, parts, state = self._run_round(calls)
+            self.passes = passes
             if may_defer and state == (PassEvent.RETURN, 1) and not self.gathers:
                 self.is_deferred = True
                 return passes, 1

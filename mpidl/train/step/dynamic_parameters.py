@@ -254,6 +254,8 @@ class DynamicParameters:
         self._regular[_USED] = 1
         self._groups = [strategy.group] if strategy.group.size > 1 else []
         self._is_prepared = False
+        self._local_unused: list[frozenset[int] | None] | None = None  # as of the last `_agree`
+        self._agreed_unused: tuple[str, ...] = ()
         self._rank = strategy.group.rank
         self._reported: set[tuple[Inexact, str]] = set()
         self._deferred = DeferredGradients(parameters) if strategy.has_error_feedback else None
@@ -292,19 +294,30 @@ class DynamicParameters:
         """Whether this step updates all trainable parameters with one plain optimizer step."""
         return not (self._skipped or self._optimizer.missed or self._unfrozen_gradients)
 
-    def prepare(self, loss_scale: float = 1.0) -> None:
+    @property
+    def repeats_usage(self) -> bool:
+        """Whether this rank has only skipped the same parameters as when the ranks last agreed."""
+        unused = [binding.find_only_unused() for binding in self._bindings.values()]
+        return unused == self._local_unused and None not in unused
+
+    def prepare(self, loss_scale: float = 1.0, *, is_repeated: bool = False) -> None:
         """Merge in-place parameter changes, and reduce the gradients outside the flat buffer.
 
         Collective in the steps in which the strategy reduces gradients.
 
         Args:
             loss_scale: Factor that has been removed from the flat gradients already.
+            is_repeated: Whether `repeats_usage` holds on all ranks.
         """
         usage = ParameterUsage()
         for binding in self._bindings.values():
             binding.add_usage(usage)
-        if self._strategy.updates_in_step and self._strategy.reduces_gradients:
+        if is_repeated:
+            usage.unused = list(self._agreed_unused)
+        elif self._strategy.updates_in_step and self._strategy.reduces_gradients:
             extra = self._agree(usage)
+            self._local_unused = [each.find_only_unused() for each in self._bindings.values()]
+            self._agreed_unused = tuple(usage.unused)
             if usage.changed:
                 self._merge(usage.changed)
             if extra:

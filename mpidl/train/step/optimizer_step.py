@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeGuard
 
@@ -32,6 +32,8 @@ class OptimizerStep:
         scaler: The loss scaler, or None if the loss is not scaled.
         noise: Differential privacy noise, added to the all-reduced gradients.
         dynamic: Handles unused, unfrozen and modified parameters of PyTorch modules, if any.
+        counts_correct: If False, `StepScalars.correct` is free to count the ranks that repeat their
+            use of the parameters, which saves a collective.
     """
 
     strategy: AnyStrategy
@@ -40,6 +42,7 @@ class OptimizerStep:
     scaler: LossScaler | None = None
     noise: GaussianNoise | None = None
     dynamic: DynamicParameters | None = None
+    counts_correct: bool = True
 
     def __post_init__(self) -> None:
         self.strategy.optimizer = self.optimizer
@@ -68,7 +71,12 @@ class OptimizerStep:
             strategy.apply_gradients(lr, (self.dynamic or self.optimizer).step)
             return local
         # The strategy completes the all-reduce, and calls `_update` unless a rank has failed.
-        return strategy.step(local, partial(self._update, lr))
+        update = partial(self._update, lr)
+        if self.counts_correct or self.dynamic is None or strategy.averages_locally:
+            return strategy.step(local, update)
+        sums = strategy.step(replace(local, correct=float(self.dynamic.repeats_usage)), update)
+        sums.correct = 0.0
+        return sums
 
     @staticmethod
     def _correct(gradients: Parameters, scalars: StepScalars) -> None:
@@ -96,7 +104,9 @@ class OptimizerStep:
         """Handle unused and modified parameters; return the gradients of unfrozen parameters."""
         if self.dynamic is None:
             return None
-        self.dynamic.prepare(self.scaler.scale if self.scaler else 1.0)
+        strategy = self.strategy
+        is_repeated = not self.counts_correct and strategy.sums.correct == strategy.group.size
+        self.dynamic.prepare(self.scaler.scale if self.scaler else 1.0, is_repeated=is_repeated)
         return self.dynamic.gradients
 
     def _clip(self, gradients: Parameters, extra: Array | None = None) -> None:

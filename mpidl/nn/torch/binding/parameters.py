@@ -337,6 +337,12 @@ class ParameterBinding:
                     flat = gradient.to(self._dtype).contiguous().view(-1)
                     usage.extra[name] = self._device.array(flat)
 
+    def find_only_unused(self) -> frozenset[int] | None:
+        gradients = self._gradients
+        if gradients.discarded or gradients.extra or (self._changes and self._changes.originals):
+            return None
+        return gradients.unused
+
     def _store_copies(self, indices: list[int], originals: dict[int, Any]) -> None:
         """Write changed elements to the flat buffer, for parameters that are not views of it."""
         if not self._has_copies or self._parameters.gathers_in_passes:

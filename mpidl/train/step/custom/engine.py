@@ -4,6 +4,10 @@ If the loss has one term, each backward pass divides it by the global batch size
 gradient is corrected for the true count afterwards. Micro-batches can then run one after another. A
 loss with several terms, or `step.gather`, needs the forward results of all micro-batches first, so
 their autograd graphs are kept until then.
+
+A step usually repeats the one before, so it needs no collectives of its own for two checks. That
+all ranks have returned is confirmed with the sums of the metrics, and that they have used the same
+parameters as before with the gradients.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from mpidl.modeling.custom.build import step_layer
 from mpidl.modeling.custom.forward import (
     BatchPeers,
     Call,
+    ExpectedReturn,
     ForwardPasses,
     GatherPending,
     MicroPass,
@@ -148,6 +153,11 @@ class CustomPasses(BatchPasses):
         self._needs_all_reduce = False
         self._has_gathered = False
         self._is_reported = False
+        self._timed = options.timed
+        self._forward: ForwardPasses | None = None
+        self._terms = 0  # of the loss, in the current step
+        self._last_terms: dict[int, int] = {}  # by phase; the same on all ranks
+        self.counts_correct = False
         step.stateful = {"custom": self}
 
     def state(self) -> RunState:
@@ -178,6 +188,7 @@ class CustomPasses(BatchPasses):
 
     def end_step(self) -> None:
         self.step.terms = self.reducer.sum_metrics()
+        self._last_terms[self.phase] = self._terms
 
     def copy_micro_batches(self, batch: StepBatch) -> Iterator[MicroBatch | None]:
         return iter(batch.micro_batches)  # `reuses_batch` gives the module copies
@@ -185,6 +196,7 @@ class CustomPasses(BatchPasses):
     def compute(self, batches: Iterator[StepBatch], step: int) -> StepScalars:
         exchange = self._exchange
         exchange.is_expected = True
+        exchange.expected_return = self._expect_return()
         try:
             with (
                 self.step.model.parameters.storage.serving("training"),
@@ -204,11 +216,30 @@ class CustomPasses(BatchPasses):
         finally:
             self.layer.before_norm = None
             self.layer.discard_passes()
+            self._forward = exchange.expected_return = None
+
+    def _expect_return(self) -> ExpectedReturn | None:
+        """Return the expected end of the forward passes, unless a collective may precede it."""
+        step = self.step
+        if self.phase not in self._last_terms or not self._exchange.is_shared:
+            return None
+        if self._shares_norms or self._has_gathered or step.model.parameters.gathers_in_passes:
+            return None
+        if step.micro_batches > 1 and step.strategy.reduces_micro_batches:
+            return None
+        return ExpectedReturn(self._last_terms[self.phase], self._confirm_return)
+
+    def _confirm_return(self, has_returned: bool) -> bool:
+        passes = self._forward.passes if self._forward else []
+        return self.reducer.send_early(passes, has_returned)
 
     def run_passes(self, batch: StepBatch, step: int) -> StepScalars:
         calls = self._list_calls(batch, step)
-        forward = self._begin_forward(step)
-        passes, terms = forward.run_all(calls, may_defer=self._has_local_backward)
+        forward = self._forward = self._begin_forward(step)
+        is_local = self._sends_later and len(calls) == 1 and not self._shares_norms
+        may_defer = is_local or self._exchange.expected_return is not None
+        passes, terms = forward.run_all(calls, may_defer=may_defer)
+        self._terms = terms
         if not forward.is_deferred:
             self._end_forward()
         if forward.gathers:
@@ -229,18 +260,27 @@ class CustomPasses(BatchPasses):
                 passes.append(self._stream(forward, call))
                 with self.layer.working():
                     roots.append(Roots.of_loss(passes[index], factors))
+            if index == len(calls) - 1 and not self._sends_later:
+                self._finish_deferred(forward)
             leaves.append(self._backward(passes[index], roots[index], counts, samples))
             passes[index], roots[index] = None, Roots()
-        if forward.is_deferred:
-            forward.finish()
-            self._end_forward()
+        if self._sends_later:
+            self._finish_deferred(forward)
         return self.reducer.sum_scalars(leaves)
 
     @property
-    def _has_local_backward(self) -> bool:
-        """Whether the step has one backward pass, during which this rank does not communicate."""
-        sends_later = type(self.step.strategy) is AllReduce and self.step.strategy.overlap == "off"
-        return sends_later and self.step.micro_batches == 1 and not self._shares_norms
+    def _sends_later(self) -> bool:
+        """Whether the gradients are sent only after the last backward pass."""
+        return type(self.step.strategy) is AllReduce and self.step.strategy.overlap == "off"
+
+    def _finish_deferred(self, forward: ForwardPasses) -> None:
+        if not forward.is_deferred:
+            return
+        if self._timed is None:
+            forward.finish()
+        else:  # like sending, waiting for a straggler is no part of this rank's speed
+            self._timed(lambda start, stop: forward.finish())(0, 0)
+        self._end_forward()
 
     def _list_calls(self, batch: StepBatch, step: int) -> list[Call | None]:
         """Pair each micro-batch with the value that `step.current()` returns while it runs."""
@@ -289,6 +329,8 @@ class CustomPasses(BatchPasses):
         state = PassEvent.RETURN, len(micro_pass.terms.loss)
         if state[1] != 1:
             raise diverged((PassEvent.RETURN, 1), state, micro_pass.step_pass.where)
+        if forward.is_deferred:
+            return micro_pass
         if self._exchange.is_expected:
             self._exchange.agree(state, micro_pass.step_pass.where)
         self._end_forward()

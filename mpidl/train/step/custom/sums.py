@@ -26,8 +26,10 @@ class TermReducer:
         self._names: list[str] = []  # of all terms so far, in the same order on all ranks
         self._named: list[NamedSums] = []  # terms of each micro-batch
         self._counts: list[tuple[int, float]] = []  # index and count of their terms of the loss
+        self._early: list[list[float]] | None = None  # the sums of `send_early`
 
     def begin_step(self) -> None:
+        self._early = None
         self._counts = []
         self._named = []
 
@@ -49,23 +51,49 @@ class TermReducer:
     def sum_scalars(self, leaves: Sequence[StepScalars]) -> StepScalars:
         return StepScalars.tree_sum(leaves, self.step.model.parameters.dtype)
 
+    def send_early(self, passes: Sequence[MicroPass | None], is_complete: bool) -> bool:
+        """Sum the metrics right after the forward passes. Collective.
+
+        Args:
+            passes: This rank's passes. Those that were recorded already are ignored.
+            is_complete: Whether this rank has run all its forward passes as expected.
+
+        Returns:
+            Whether all ranks are complete. `sum_metrics` then uses these sums.
+        """
+        recorded = list(self._named), list(self._counts)
+        for micro_pass in passes[len(self._named) :]:
+            self.record(micro_pass)
+        sums = self._sum_pairs(has_error=not is_complete)
+        self._named, self._counts = recorded
+        _, incomplete = sums[0]
+        self._early = None if incomplete else sums
+        return not incomplete
+
+    def _list_new_names(self) -> list[str]:
+        return sorted({name for terms in self._named for name in terms}.difference(self._names))
+
+    def _sum_pairs(self, *, has_error: bool) -> list[list[float]]:
+        """Sum (new names, errors), (negative counts, 0) and each known metric. Collective."""
+        named = self._named + [{}] * (self.step.micro_batches - len(self._named))
+        flags = len(self._list_new_names()), float(has_error)
+        negative = sum(count < 0 for _, count in self._counts), 0
+        rows = [
+            np.array([flags, negative, *(terms.get(name, (0.0, 0.0)) for name in self._names)])
+            for terms in named
+        ]
+        return list(self._exchange.sum([row.ravel() for row in rows]).reshape(-1, 2).tolist())
+
     def sum_metrics(self, error: Exception | None = None, step: int = 0) -> NamedSums:
         """Sum the named metrics of the step over micro-batches and ranks. Collective.
 
         Args:
             error: An error of this rank in the zero-based `step`, to be raised on all ranks.
         """
-        named = self._named + [{}] * (self.step.micro_batches - len(self._named))
-        negative = sum(count < 0 for _, count in self._counts), 0
         while True:
-            new = sorted({name for terms in named for name in terms}.difference(self._names))
-            flags = len(new), float(error is not None)
-            rows = [
-                np.array([flags, negative, *(terms.get(name, (0.0, 0.0)) for name in self._names)])
-                for terms in named
-            ]
-            totals = self._exchange.sum([row.ravel() for row in rows])
-            flag, (has_negative, _), *sums = totals.reshape(-1, 2).tolist()
+            totals = self._early or self._sum_pairs(has_error=error is not None)
+            self._early = None
+            flag, (has_negative, _), *sums = totals
             if flag[1]:
                 self.step.context.raise_on_all(error, f"training step {step + 1}")
             if not flag[0]:
@@ -73,6 +101,7 @@ class TermReducer:
                     self._check_counts()
                 pairs = zip(self._names, sums, strict=True)
                 return {name: (total, count) for name, (total, count) in pairs if count}
+            new = self._list_new_names()
             self._names = sorted({*self._names, *self._exchange.collect(new, str)[0]})
 
     def _check_counts(self) -> None:

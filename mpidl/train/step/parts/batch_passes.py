@@ -43,6 +43,7 @@ class BatchPasses(ABC):
 
     Attributes:
         phase: Index of the optimizer that the next passes compute gradients for.
+        counts_correct: Whether the passes use `StepScalars.correct`.
         may_skip: Whether the module may return no loss for a whole global batch.
         reuses_batch: Whether the same batch is run several times.
         is_skipped: Whether the module returned no loss for the last batch.
@@ -62,6 +63,7 @@ class BatchPasses(ABC):
             None if step.is_queued else step.scaler,  # a queued update divides by the loss scale
         )
         self.phase = 0
+        self.counts_correct = True
         self.may_skip = False
         self.reuses_batch = False
         self.is_skipped = False

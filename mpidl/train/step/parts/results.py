@@ -59,6 +59,7 @@ class ImmediateResults(StepResults):
             scaler=step.scaler,
             noise=options.private.noise if options.private else None,
             dynamic=step.dynamic if step.dynamic.active else None,
+            counts_correct=passes.counts_correct,
         )
 
     def take(
