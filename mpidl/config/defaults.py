@@ -250,6 +250,11 @@ DEFAULTS: dict[str, tuple[Default | Behavior, ...]] = {
             "rounds differently on each number of ranks",
         ),
         Behavior(
+            "hogwild_bursts",
+            "with `hogwild` and sparse embeddings, on several ranks of one node",
+            "seeds the generators and counts staleness once for many steps, which is faster",
+        ),
+        Behavior(
             "used_up_skips",
             "in a fleet loop under `parameter_server`",
             "uses up a step that the loop skips, instead of repeating it",

@@ -178,6 +178,28 @@ class TorchLoss(Loss, PythonState):
         weight = None if count is None else count * positions
         return LossResult(gradient, samples, rows, positions, correct, weight=weight)
 
+    def extend_graph(
+        self, outputs: torch.Tensor, targets: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor | None, float, float]:
+        """Compute the loss of a whole batch within the autograd graph of a module's `outputs`.
+
+        Returns:
+            The root of the backward pass, its gradient, and `total` and `present` of `LossResult`.
+        """
+        try:
+            value, factor, count = self._reduce(outputs, targets)
+        except (Exception, SystemExit) as error:
+            if not failures.is_user_error(error):
+                raise
+            raise self._explain(error, outputs, targets) from error
+        if not factor or count == 0:  # a mean of no targets may have NaN gradients
+            return outputs, torch.zeros_like(outputs), 0.0, 0.0
+        samples = outputs.shape[0]
+        if count is SUM:
+            count = 1.0
+        slope = None if factor == samples else torch.full_like(value, factor / samples)
+        return value, slope, value.item() * factor, count or samples
+
     def _differentiate(self, value: Any, x: Any, factor: Any) -> Any:
         """Return the gradient of `factor * value` with respect to `x`; store those of loss
         parameters.
@@ -273,14 +295,17 @@ class TorchLoss(Loss, PythonState):
         except (Exception, SystemExit) as error:
             if not failures.is_user_error(error):
                 raise
-            remedy = "correct the code at the line shown"
-            if failures.is_shape_mismatch(error):
-                remedy = (
-                    f"make it take outputs of shape {tuple(x.shape)} and targets of shape "
-                    f"{tuple(targets.shape)}; images have their channels second"
-                )
-            cause = failures.describe_failure(error, self.function)
-            raise self._rejected(f"the loss fails: {cause}", remedy) from error
+            raise self._explain(error, x, targets) from error
+
+    def _explain(self, error: BaseException, x: torch.Tensor, targets: torch.Tensor) -> ConfigError:
+        remedy = "correct the code at the line shown"
+        if failures.is_shape_mismatch(error):
+            remedy = (
+                f"make it take outputs of shape {tuple(x.shape)} and targets of shape "
+                f"{tuple(targets.shape)}; images have their channels second"
+            )
+        cause = failures.describe_failure(error, self.function)
+        return self._rejected(f"the loss fails: {cause}", remedy)
 
     def _reject_other_parameters(self, value: Any) -> None:
         entries = self._attributes.entries.items()
@@ -314,7 +339,7 @@ class TorchLoss(Loss, PythonState):
 
     def _check_value(self, value: Any) -> Any:
         if isinstance(value, torch.Tensor) and value.numel() == 1 and value.requires_grad:
-            return value.reshape(())
+            return value.reshape(()) if value.dim() else value
         what = f"a tensor of shape {tuple(value.shape)}" if isinstance(value, torch.Tensor) else ""
         if what and value.numel() == 1:
             what = "a number that does not depend on the outputs"

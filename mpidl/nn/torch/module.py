@@ -622,22 +622,24 @@ class TorchModule(Layer, PythonState):
             with seeding, norms, self._device.keeping_weights():
                 yield
         except (Exception, SystemExit) as error:
-            # Steps may read files, so an OSError is theirs too.
-            if not failures.is_user_error(error) and not isinstance(error, OSError):
+            if not failures.is_error_of_pass(error):
                 raise
-            cause = failures.describe_failure(error, self.module)
-            has_half = self._external is not None and self._external.has_half
-            error_type = MpidlError
-            if has_half and failures.may_concern_dtypes(error):
-                error_type = FrozenWeightsError
-            raise error_type(
-                f"{part} fails{this.describe_batch()}: {cause}",
-                where=this.where,
-                setting="model.name",
-                remedy="correct the code, or the samples that it cannot process",
-            ) from error
+            raise self._explain(error, this, part) from error
         finally:
             self._reduction.lockstep = False
+
+    def _explain(self, error: BaseException, this: ModulePass, part: str) -> MpidlError:
+        cause = failures.describe_failure(error, self.module)
+        has_half = self._external is not None and self._external.has_half
+        error_type = MpidlError
+        if has_half and failures.may_concern_dtypes(error):
+            error_type = FrozenWeightsError
+        return error_type(
+            f"{part} fails{this.describe_batch()}: {cause}",
+            where=this.where,
+            setting="model.name",
+            remedy="correct the code, or the samples that it cannot process",
+        )
 
     def _to_array(self, tensor: Any) -> Array:
         return to_array(tensor.detach().to(self._dtype), self._device)

@@ -110,6 +110,7 @@ class Hogwild(AsynchronousStrategy):
         self._round_limit = 0
         self._has_ended = False
         self._seen = 0
+        self._is_in_burst = False
         self._average = DeferredAverage(self._shared)
         self._done_averages = self._due_averages = 0  # in the background, in all epochs
         self._has_warned = False
@@ -175,6 +176,20 @@ class Hogwild(AsynchronousStrategy):
         self._is_claimed = True
         return number * self.workers // self._sharers
 
+    def _begin_burst(self, length: int) -> range:
+        """Claim up to `length` steps at once, on the CPUs of one node."""
+        first = self._tickets.claim(length)
+        self._seen = self._node_counters.updates()
+        self._is_in_burst = True
+        return range(first, min(first + length, self._tickets.budget))
+
+    def _end_burst(self, steps: int) -> None:
+        """Count the updates of a burst, each with the mean staleness."""
+        self._is_in_burst = False
+        if steps:
+            others = self._node_counters.count_update(by=steps) - self._seen
+            self.staleness[round(others / steps)] += steps
+
     def apply_gradients(self, lr: float, update: Update) -> None:
         nodes = self._corrections.node_factor(self.group.node_count)
         rate = lr * self._corrections.rate_factor(self.optimizer) * nodes / self.workers
@@ -187,6 +202,8 @@ class Hogwild(AsynchronousStrategy):
         self._average.apply()
         if self._changed is not None:
             self._changed.mark()
+        if self._is_in_burst:
+            return
         self.staleness[self._node_counters.count_update() - self._seen] += 1
         if not self._is_claimed:
             self._continue_plain_loop()

@@ -99,9 +99,9 @@ class Tickets:
         """Return the update counter stored on `rank`; by default on the rank `self.home`."""
         return self._add_now(UPDATES, 0, rank)
 
-    def count_update(self, rank: int | None = None) -> int:
+    def count_update(self, rank: int | None = None, *, by: int = 1) -> int:
         """Increment the update counter on `rank` (default: `self.home`); return its old value."""
-        return self._add_now(UPDATES, 1, rank)
+        return self._add_now(UPDATES, by, rank)
 
     def advance(self, by: int = 1) -> None:
         """Add `by` to this rank's count of finished steps (its clock)."""

@@ -8,18 +8,22 @@ from typing import Protocol
 
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm import phases
+from mpidl.data.loading.loader import endless_batches
 from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.sync.asynchronous.rounds import FIRST_TIMED_ROUND, StepRound, steps_until_multiple
 from mpidl.train.assemble import Parts
 from mpidl.train.feed.guarded import GuardedBatches
 from mpidl.train.observers.events import Observer
 from mpidl.train.state.position import Position
+from mpidl.train.step.bursts import Bursts, can_burst
 from mpidl.train.step.optimizer_step import sums_on_servers
 from mpidl.train.step.parts.results import Report
 
 
 class RoundCallbacks(Protocol):
     """The part of a run's callbacks that is needed between two rounds."""
+
+    hooks: frozenset[str]
 
     @property
     def is_ending(self) -> bool:
@@ -119,6 +123,11 @@ class AsynchronousEpoch:
         parts, first = self.parts, self.position.step
         sums, done = StepScalars(), 0
         endless = parts.feed.endless(first, parts.plan.epochs, with_empty=sums_on_servers(strategy))
+        bursts = None
+        if "on_step_end" not in self.callbacks.hooks and can_burst(parts, self.observers):
+            loaded = endless_batches(parts.feed.loader, first, parts.plan.epochs)
+            endless = map(parts.feed._prepare, loaded)
+            bursts = Bursts(parts, loaded, current, self.observers)
         batches = GuardedBatches(endless, parts.feed, first, is_first_of_job=True)
         if strategy.context.rank >= strategy.workers:
             if phases.current()[0] == "setup":  # end this phase, whose duration the watchdog limits
@@ -141,4 +150,7 @@ class AsynchronousEpoch:
             done += 1
             if scalars.count:
                 report(step + 1, scalars, lr, int(scalars.count) * strategy.workers)
+            if bursts is not None:
+                done += bursts.run(ticket, report, sums)
+                self._read_error = bursts.read_error
         return sums, done

@@ -214,3 +214,29 @@ class Forgetful(Mean):
 
 def make_job():
     return Weighted()
+
+
+class Changing(Mean):
+    """Its samples decide which parameters and metrics it has, and the step how many terms."""
+
+    def __init__(self, fault: str = ""):
+        super().__init__()
+        self.rare = nn.Parameter(torch.ones(()))
+        self.fault = fault
+
+    def whole(self, batch):
+        is_rare = batch["id"] == 5
+        loss = super().whole(batch)
+        return loss + (is_rare * self.rare**2).mean() if is_rare.any() else loss
+
+    def training_step(self, batch):
+        loss, position = self.whole(batch), step.current()
+        is_listed = position.step == 4
+        if position.step == 3 and position.micro_batch == 1:
+            if self.fault == "raises":
+                raise ValueError("a bad sample")
+            is_listed = self.fault == "diverges"
+        metrics = {"id": batch["id"].double().mean()}
+        if (batch["id"] == 5).any():
+            metrics["rare"] = 1.0
+        return {"loss": [loss / 2, loss / 2] if is_listed else loss, **metrics}

@@ -62,3 +62,38 @@ class Configured(Stepping):
         if self.use == "SparseAdam":
             return [torch.optim.SparseAdam(sparse, 0.01, eps=1e-3), torch.optim.SGD(dense, 0.01)]
         return [getattr(torch.optim, self.use)(self.parameters(), 0.01, eps=1e-3)]
+
+
+class Late(Tables):
+    """Uses all parameters, and does something unusual in the passes that `is_unusual` selects."""
+
+    def __init__(self, use: str = ""):
+        super().__init__(use)
+        del self.unused
+
+    def forward(self, ids):
+        outputs = super().forward(ids)
+        if not getattr(torch, "is_unusual", bool)():
+            return outputs
+        if self.use == "raises":
+            raise ValueError("a rare branch")
+        if self.use == "stray":
+            self.scale.sum().backward()
+        if self.use == "assigns":
+            self.head.bias.data = self.head.bias.data * 0.5
+        if self.use == "skips":
+            return self.head(self.bags(ids))
+        return outputs * (torch.nan if self.use == "nan" else 1)
+
+
+def mean_error(outputs, targets):
+    return mse_loss(outputs, targets)
+
+
+def summed_error(outputs, targets):
+    return mse_loss(outputs, targets, reduction="sum") / 8
+
+
+def masked_error(outputs, targets):
+    is_known = targets > 0
+    return ((outputs - targets).square() * is_known).sum(), is_known.sum()

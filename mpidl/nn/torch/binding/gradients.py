@@ -163,6 +163,12 @@ class Gradients:
         if self.early and ready is not None and had_unused and roots:
             self._report(self._find_unreached(roots))
 
+    def take_all(self) -> None:
+        """Store the gradients of a backward pass that has run without `begin` and the hooks."""
+        self.begin(None)
+        for index, tensor in enumerate(self._tensors):
+            self._take(index, tensor)
+
     def _find_unreached(self, roots: Sequence[Any]) -> frozenset[int]:
         """Return the indices of the parameters that certainly get no gradient from `roots`."""
         reached = set(map(id, roots))

@@ -300,6 +300,30 @@ class ParameterBinding:
                 self._set(index, values)
         saved.clear()
 
+    # --- passes without hooks, in a run that tracks no changes ---
+    def suspend_hooks(self) -> None:
+        """Leave the gradients in `.grad` until the next `begin_pass`."""
+        self._gradients.remove_hooks()
+
+    def drop_stray_gradients(self) -> None:
+        """Discard the gradients that a forward pass has left, and record them for a warning."""
+        for index, tensor in enumerate(self._tensors):
+            if tensor.grad is not None:
+                self._gradients.discarded.add(self.names[index])
+                tensor.grad = None
+
+    @property
+    def is_undisturbed(self) -> bool:
+        """Whether a pass has neither assigned nor unfrozen a parameter, and needs no warning."""
+        if self._frozen and any(tensor.grad is not None for tensor in self._frozen.values()):
+            return False
+        return not (self._gradients.discarded or self._find_moved())
+
+    def collect_gradients(self) -> None:
+        """Do after a backward pass what the hooks and `after_backward` do."""
+        self._gradients.take_all()
+        self.after_backward()
+
     # --- steps: see `Binding` ---
     def track(self, tracking: Tracking) -> None:
         self._tracking, self._is_tracked = tracking, True

@@ -30,6 +30,11 @@ def is_user_error(error: BaseException) -> bool:
     return not type(error).__module__.startswith("mpi4py")
 
 
+def is_error_of_pass(error: BaseException) -> bool:
+    """Return `is_user_error`, but True for an OSError too, because a pass may read files."""
+    return is_user_error(error) or isinstance(error, OSError)
+
+
 def is_shape_mismatch(error: BaseException) -> bool:
     """Return whether an exception of PyTorch concerns the shape of a tensor."""
     return isinstance(error, RuntimeError | ValueError | IndexError) and bool(

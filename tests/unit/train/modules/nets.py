@@ -39,3 +39,25 @@ class Masked(nn.Module):
 
     def forward(self, weight, mask):
         return self.head(weight * mask)
+
+
+class Flattening(nn.Module):
+    """A CNN for RGB images of 6 x 6 pixels. `view` needs contiguous activations."""
+
+    def __init__(self, method: str = "view", width: int = 64):
+        super().__init__()
+        self.method = method
+        self.conv = nn.Conv2d(3, 4, 3)
+        self.head = nn.Linear(width, 2)
+
+    def forward(self, x):
+        x = self.conv(x).tanh()
+        return self.head(getattr(x, self.method)(x.size(0), -1))
+
+
+def pixelwise():
+    return nn.Conv2d(3, 3, 1)
+
+
+def viewing_loss(outputs, targets):
+    return (outputs.view(-1) - targets.view(-1)).square().mean()

@@ -1,0 +1,129 @@
+"""Many training passes of one PyTorch module on a CPU, for the bookkeeping of one pass.
+
+The generators are seeded once, and the gradients stay where autograd has left them. From there,
+plain SGD applies them directly. For any other update, and whenever a pass does something unusual,
+the module's binding collects them as in an ordinary pass, with the same checks and warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from mpidl.backend import Array
+from mpidl.nn.losses import Loss
+from mpidl.nn.model import Model
+from mpidl.nn.torch.loss import TorchLoss
+from mpidl.nn.torch.module import ModulePass, TorchModule
+from mpidl.nn.torch.tensors import to_tensor
+from mpidl.nn.torch.tracking.failures import is_error_of_pass
+from mpidl.patches.private import sparse_indices, sparse_values
+
+ModuleInputs = Tensor | dict[str, Tensor]
+
+
+class LossSums(NamedTuple):
+    """The sums of one pass; see `LossResult`."""
+
+    total: float
+    correct: float
+    present: float
+
+
+def find_lean_module(model: Model) -> TorchModule | None:
+    """Return the model's only layer, if `LeanPasses` can run it."""
+    layer = model.layers[0]
+    if len(model.layers) > 1 or type(layer) is not TorchModule or model.ops.name != "numpy":
+        return None
+    if layer._trial.effects.has_changes or layer._compile or layer.needs_input_gradient:
+        return None
+    is_in_buffer = all(each.dtype == layer._dtype for each in layer._binding.trained.values())
+    return layer if is_in_buffer and not model.parameters.external else None
+
+
+class LeanPasses:
+    """Runs passes inside `running`, after at least one ordinary training pass of the layer."""
+
+    def __init__(self, layer: TorchModule, loss: Loss) -> None:
+        self._layer = layer
+        self._loss = loss
+        self._binding = layer._binding
+        self._call = layer.arguments.call
+        self._tensors: list[Tensor] = list(self._binding.trained.values())
+        tables = layer.parameters.tables
+        self._tables = [
+            tables.view(name, layer.parameters.values) if name in tables.slots else None
+            for name in self._binding.names[: len(self._tensors)]
+        ]
+
+    def split(self, inputs: Array, sizes: list[int]) -> Sequence[ModuleInputs]:
+        """Convert consecutive batches of these sizes to the module's inputs."""
+        tensors = self._layer.arguments.tensors(inputs, self._layer.input_dtype)
+        if isinstance(tensors, Tensor):
+            return list(tensors.split(sizes))
+        batches = zip(*(tensor.split(sizes) for tensor in tensors.values()), strict=True)
+        return [dict(zip(tensors, batch, strict=True)) for batch in batches]
+
+    @contextmanager
+    def running(self, *key: int) -> Iterator[None]:
+        """Return the context of the passes, whose random numbers follow from `key`."""
+        layer = self._layer
+        self._pass = ModulePass(layer._device.seeded(*layer.runtime.key, *key), layer.title)
+        self._binding.suspend_hooks()
+        with self._pass.seeding, torch.enable_grad():
+            yield
+        self._binding.after_forward(train=True)
+        layer._commit()
+
+    def differentiate(self, inputs: ModuleInputs, targets: Array) -> LossSums:
+        """Run one pass. Then call `descend`, and `collect` unless that has succeeded."""
+        layer, loss = self._layer, self._loss
+        outputs = self._run_code("the forward pass", self._call, layer._run, inputs)
+        self._binding.drop_stray_gradients()
+        is_regression = targets.dtype.kind == "f" and targets.shape == outputs.shape
+        is_plain = outputs.dim() < 4 and outputs.dtype == layer._dtype and outputs.requires_grad
+        if type(loss) is TorchLoss and is_regression and is_plain:  # one backward pass for both
+            root, slope, total, present = loss.extend_graph(outputs, torch.from_numpy(targets))
+            sums = LossSums(total, 0.0, present)
+        else:
+            result = loss(layer._to_array(outputs), targets, len(targets))
+            sums = LossSums(result.total, result.correct, result.present)
+            root, slope = outputs, to_tensor(result.gradient).to(outputs.dtype)
+        if root.requires_grad:
+            self._run_code("the backward pass", torch.autograd.backward, root, slope)
+        return sums
+
+    def _run_code(self, part: str, function: Callable[..., Tensor], *arguments: object) -> Tensor:
+        try:
+            return function(*arguments)
+        except (Exception, SystemExit) as error:
+            if not is_error_of_pass(error):
+                raise
+            raise self._layer._explain(error, self._pass, part) from error
+
+    def descend(self, rate: float) -> bool:
+        """Take a step of plain SGD. Return False, and do nothing, after an unusual pass."""
+        if not self._binding.is_undisturbed:
+            return False
+        for tensor, table in zip(self._tensors, self._tables, strict=True):
+            gradient = tensor.grad
+            if gradient is None or (table is not None and gradient.sparse_dim() != 1):
+                return False
+        for tensor, table in zip(self._tensors, self._tables, strict=True):
+            gradient = tensor.grad
+            tensor.grad = None
+            if table is None:
+                tensor.detach().add_(gradient, alpha=-rate)
+            else:
+                rows = sparse_values(gradient).mul(-rate).contiguous().numpy()
+                ids = sparse_indices(gradient).contiguous().numpy()[0]
+                self._layer.ops.embedding_backward(rows, ids, table)
+        return True
+
+    def collect(self) -> None:
+        """Move the gradients to the flat buffer."""
+        self._binding.collect_gradients()

@@ -1,0 +1,149 @@
+"""Hogwild! steps in bursts have the results, the records and the errors of single steps."""
+
+import json
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from mpidl.config import build_config  # noqa: E402
+from mpidl.errors import MpidlError  # noqa: E402
+from mpidl.sync.asynchronous.hogwild import Hogwild  # noqa: E402
+from mpidl.train.observers.events import Observer  # noqa: E402
+from mpidl.train.observers.metrics import MetricsObserver  # noqa: E402
+from mpidl.train.step import bursts  # noqa: E402
+from mpidl.train.trainer import Trainer  # noqa: E402
+from tests.ranks.optimization import tables  # noqa: E402
+from tests.ranks.optimization.runs import SAMPLES, History, Job  # noqa: E402
+
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.filterwarnings("ignore:Sparse invariant"),
+    pytest.mark.slow,
+]
+IDS = torch.from_numpy(np.random.default_rng(0).integers(0, 13, (SAMPLES, 3)))
+TICKETS = 2 * 2 * 7  # of two ranks in two epochs, whose last batch is smaller
+VARIANTS = {
+    "sgd": {},
+    "momentum": {"optim": {"momentum": 0.5, "groups": [{"params": "*s.weight", "momentum": 0}]}},
+    "adagrad": {"optim": {"name": "adagrad", "eps": 1e-3}},
+    "sparse_adam": {"optim": {"name": "sparse_adam", "eps": 1e-3}},
+    "clipped": {"optim": {"momentum": 0, "clip_norm": 0.1}},
+    "nonzero": {"sync": {"strategy": "hogwild", "sparse": True}},
+    **{
+        use: {"model": {"use": use}}
+        for use in ("reentrant", "sometimes", "tied", "max_norm", "stray", "assigns", "skips")
+    },
+    **{
+        name: {"loss": {"name": f"{tables.__file__}:{name}_error"}}
+        for name in ("mean", "summed", "masked")
+    },
+}
+
+
+class Run:
+    """A finished run. `lean` is the number of this rank's steps that were in bursts."""
+
+    def __init__(self, context, folder, defaults, observers=(), **sections):
+        output = folder / defaults
+        train = {"epochs": 2, "global_batch": 4, "micro_batches": 1, "log_every": 5}
+        sections["train"] = train | {"output": str(output)} | sections.get("train", {})
+        sections["optim"] = {"lr": 0.05} | sections.get("optim", {"momentum": 0})
+        sections = {"sync": {"strategy": "hogwild"}, "data": {"validation": None}} | sections
+        tree = Job(context, folder, tables.Late, inputs=IDS, **sections).tree
+        config = build_config(tree | {"defaults": defaults}, "test")
+        observers = [*observers, *([MetricsObserver(output, 5)] if context.is_root else [])]
+        self.lean, take = 0, bursts.Bursts._take
+
+        def counted(*arguments):
+            self.lean += 1
+            return take(*arguments)
+
+        trainer = Trainer(config, context, observers=observers, say=lambda text: None)
+        with closing(trainer), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(bursts.Bursts, "_take", counted)
+            patch.setattr(bursts, "MAX_FRACTION", 8)
+            trainer.prepare()
+            patch.setattr(torch, "is_unusual", lambda: self._is_unusual(trainer), raising=False)
+            self.result = trainer.run()
+        self.parts = trainer.parts
+        context.barrier()
+        records = map(json.loads, (output / "metrics.jsonl").read_text().splitlines())
+        self.logged = [(each["step"], each["lr"], each["loss"]) for each in records if "lr" in each]
+
+    @staticmethod
+    def _is_unusual(trainer):
+        """Select the first step of the first burst."""
+        return trainer.parts.step.optimizer.count == 3
+
+
+@pytest.fixture
+def one_worker(context, monkeypatch):
+    """Let rank 0 take all steps, which makes a run deterministic."""
+    if not context.is_root:
+        monkeypatch.setattr(Hogwild, "next_step", lambda self: None)
+
+
+@pytest.mark.ci("sgd", "adagrad", "masked", "stray")
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_bursts_equal_single_steps(context, shared_path, one_worker, monkeypatch, variant):
+    warnings = []
+    monkeypatch.setattr("mpidl.log.logger.warning", warnings.append)
+    single = Run(context, shared_path, "0.11", **VARIANTS[variant])
+    expected = list(warnings)
+    lean = Run(context, shared_path, "0.12", **VARIANTS[variant])
+    assert not single.lean and (lean.lean >= 8 or not context.is_root)
+    values = [run.parts.model.parameters.values for run in (lean, single)]
+    np.testing.assert_allclose(*values, atol=2e-6)
+    np.testing.assert_allclose(lean.logged, single.logged, rtol=1e-4, atol=1e-6)
+    assert len(lean.logged) >= 4
+    np.testing.assert_allclose(lean.result.quality.loss, single.result.quality.loss, rtol=1e-4)
+    assert lean.parts.step.optimizer.count == single.parts.step.optimizer.count
+    assert warnings == 2 * expected
+    assert ("backward()" in str(warnings)) == (variant == "stray" and context.is_root)
+
+
+@pytest.mark.ci
+def test_all_ranks_together_take_each_step_once(context, shared_path):
+    run = Run(context, shared_path, "0.12")
+    assert context.comm.allreduce(run.lean) > 0
+    assert context.comm.allreduce(run.parts.strategy.staleness.total()) == TICKETS
+
+
+@pytest.mark.parametrize("options", [{"train": {"micro_batches": 4}}, {"observers": [History()]}])
+def test_micro_batches_and_step_observers_keep_single_steps(context, shared_path, options):
+    assert not Run(context, shared_path, "0.12", **options).lean
+
+
+def test_a_stop_ends_a_burst(context, shared_path, one_worker, monkeypatch):
+    stages, stage = [], bursts.Bursts._stage
+
+    class Stopper(Observer):
+        stop_requested = property(lambda self: bool(stages))
+
+    monkeypatch.setattr(bursts.Bursts, "_stage", lambda *args: stages.append(1) or stage(*args))
+    run = Run(context, shared_path, "0.12", [Stopper()])
+    assert run.result.stopped and (run.lean, run.result.steps) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("use", "text"), [("raises", "the forward pass fails: ValueError"), ("nan", "at step 2")]
+)
+def test_an_error_in_a_burst_is_explained(context, shared_path, one_worker, monkeypatch, use, text):
+    errors, run = [], bursts.Bursts.run
+
+    def caught(*arguments):  # the error would abort the job
+        try:
+            return run(*arguments)
+        except MpidlError as error:
+            errors.append(error.what)
+            return 0
+
+    class Stopper(Observer):
+        stop_requested = property(lambda self: bool(errors))
+
+    monkeypatch.setattr(bursts.Bursts, "run", caught)
+    Run(context, shared_path, "0.12", [Stopper()], model={"use": use})
+    assert not context.is_root or text in errors[0]

@@ -1,0 +1,39 @@
+"""The runs to which `defaults = "0.12"` gives one pass per rank."""
+
+import numpy as np
+import pytest
+
+from mpidl import checkpoint as ckpt
+from mpidl.config import build_config
+from mpidl.train.micro_batches import plan_micro_batches
+from tests.unit.train.modules.runs import store, train
+
+
+@pytest.mark.parametrize(
+    ("settings", "count"),
+    [
+        ({}, 1),
+        ({"defaults": "0.11"}, 4),
+        ({"train": {"micro_batches": 4}}, 4),
+        ({"parallel": {"pipeline": 2}}, 4),
+        ({"privacy": {"epsilon": 1.0, "clip": 1.0}}, 4),
+        ({"model": {"name": "mlp", "weights": "best.h5"}}, 4),
+    ],
+)
+def test_the_planned_count(settings, count):
+    config = build_config({"defaults": "0.12", "data": {"train": "data"}} | settings, "test")
+    assert plan_micro_batches(config, on_gpus=False).train.micro_batches == count
+
+
+@pytest.mark.parametrize(("first", "count"), [("0.11", 4), ("0.12", 1)])
+def test_a_resumed_run_keeps_its_count_and_its_bits(tmp_path, context, first, count):
+    x = np.random.default_rng(0).normal(size=(48, 5)).astype("f4")
+    data = store(tmp_path / "data", context, {"x": x, "label": np.arange(48) % 3})
+    sections = {"data": {"train": data}, "model": {"name": "mlp"}}
+    train(tmp_path / "cut", context, defaults=first, train={"max_steps": 1}, **sections)
+    paths = [
+        train(tmp_path / "cut", context, defaults="0.12", resume=True, **sections),
+        train(tmp_path / "set", context, train={"micro_batches": count}, **sections),
+    ]
+    values = [ckpt.read_checkpoint(path).buffers["parameters"] for path in paths]
+    np.testing.assert_array_equal(*values)
