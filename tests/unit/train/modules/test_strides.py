@@ -39,7 +39,6 @@ def test_view_gives_the_model_that_reshape_gives(classify):
 
 @pytest.mark.slow
 def test_such_a_module_is_exported(classify, tmp_path):
-    pytest.importorskip("onnxscript")
     runtime = pytest.importorskip("onnxruntime")
     path = classify("view")
     assert main(["export", str(path), "--out", str(tmp_path / "net.onnx")]) == 0
