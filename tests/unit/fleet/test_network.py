@@ -1,0 +1,103 @@
+"""What a loop passes on to its strategy, its checkpoints and its listeners."""
+
+import numpy as np
+import pytest
+
+from mpidl import checkpoint as ckpt
+from mpidl import data, fleet, nn, optim
+from mpidl.checkpoint.lock.job import LoopLock
+from mpidl.comm import phases
+from mpidl.sync import RunInfo
+from tests.support.thread_programs import run_program
+
+
+def build(rule=optim.SGD, layers=(), **options):
+    model = nn.Model([nn.Dense(2), *layers], (3,), fleet.create_ops("numpy"))
+    return fleet.DistributedOptimizer(rule(model.parameters, model.ops), model, **options)
+
+
+def test_the_strategy_learns_the_facts_of_the_loop():
+    given = {"epoch_steps": 7, "micro_batches": 4, "seed": 5}
+
+    def run(context):
+        assert build(optim.LAMB, [nn.BatchNorm()], **given).strategy.run == RunInfo(
+            2,
+            optimizer="LAMB",
+            per_tensor=True,
+            sparse_updates=False,
+            needs_collective=True,
+            **given,
+        )
+        facts = build(lambda *parts: optim.SGD(*parts, momentum=0)).strategy.run
+        assert facts.sparse_updates and not (facts.per_tensor or facts.needs_collective)
+
+    run_program((0, 0), run)
+
+
+@pytest.mark.parametrize("settings", [{"strategy": "hogwild"}, {"strategy": "zero", "stage": 3}])
+def test_after_closing_each_rank_has_a_model_of_its_own(settings):
+    def run(context):
+        fleet.init(**settings)
+        with build() as optimizer:
+            expected = optimizer.values() + context.rank
+        parameters = optimizer.model.parameters
+        parameters.values[...] += context.rank
+        context.barrier()
+        np.testing.assert_array_equal(parameters.values, expected)
+        assert parameters.gradients.size == parameters.length
+
+    run_program((0, 0), run)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_notes_that_concern_several_workers(ranks, capfd):
+    def run(context):
+        fleet.init("gossip", defaults="0.12")
+        build(optim.Adam).step(0.1, count=1)
+        fleet.init("hogwild")
+        optimizer = build()
+        for steps in (0, 3, 4):
+            list(optimizer.iterate_steps(steps))
+
+    run_program((0,) * ranks, run)
+    log = capfd.readouterr().err
+    texts = "has no warmup", "divides the numbers", "0 to 5 among 2"
+    assert [*map(log.count, texts)] == [ranks - 1] * 3
+
+
+def test_a_checkpoint_has_the_settings_and_later_steps_check_its_lock(tmp_path, monkeypatch):
+    def run(context):
+        fleet.init("local_sgd")
+        optimizer = build(optim.Adam)
+        optimizer.resume(tmp_path)
+        optimizer.step(0.1, count=1)
+        optimizer.save(tmp_path)
+
+    checks = []
+    monkeypatch.setattr(LoopLock, "before_step", lambda self: checks.append(self))
+    run_program((0, 0), run)
+    config = ckpt.read_checkpoint(ckpt.list_checkpoints(tmp_path)[0]).meta.config
+    assert (config["optim"]["name"], config["sync"]["strategy"]) == ("adam", "local_sgd")
+    assert len(checks) == 2
+
+
+def test_a_server_counts_the_steps_of_the_loop(tmp_path, monkeypatch):
+    def run(context):
+        fleet.init("parameter_server")
+        optimizer = build()
+        for _ in optimizer.iterate_steps(2):
+            optimizer.step(0.1, count=1)
+        for epoch in optimizer.iterate_epochs(tmp_path / "data", 4, epochs=3):
+            for _ in epoch:
+                optimizer.step(0.1, count=4)
+
+    def note_step(optimizer, lr, step=None):
+        if optimizer is None:
+            served.append(step)
+
+    served = []
+    with data.ShardWriter(tmp_path / "data") as writer:
+        writer.append(x=np.zeros((4, 3)))
+    monkeypatch.setattr(phases, "note_step", note_step)
+    run_program((0, 0), run)
+    assert served[:3] == [1, 2, 1] and served[-1] == 3
