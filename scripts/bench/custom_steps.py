@@ -6,7 +6,8 @@ Both train the same module on the same dataset and global batch, and their epoch
 one run. An epoch takes as long as its slowest rank; the first is a warm-up; the table has medians.
 mpidl runs its trainer with the usual logging. DDP takes each rank's batch in one pass, with a fused
 optimizer, gradients as bucket views and no buffer broadcasts. Neither evaluates or saves within the
-measured time. Each example runs with its own number of micro-batches, and with one per rank.
+measured time. Each example runs with the micro-batches of earlier defaults, and
+with one per rank.
 """
 
 from __future__ import annotations

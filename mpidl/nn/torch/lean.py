@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -23,7 +23,7 @@ from mpidl.nn.torch.tensors import to_tensor
 from mpidl.nn.torch.tracking.failures import is_error_of_pass
 from mpidl.patches.private import sparse_indices, sparse_values
 
-ModuleInputs = Tensor | dict[str, Tensor]
+ModuleInputs: TypeAlias = Tensor | dict[str, Tensor]
 
 
 class LossSums(NamedTuple):

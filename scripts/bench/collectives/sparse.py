@@ -2,8 +2,8 @@
 
     mpirun -n 2 python scripts/bench/collectives/sparse.py
 
-Prints the median milliseconds per step of 1,024 ratings, with plain SGD and one micro-batch per
-rank. The PyTorch loops slice tensors in memory, whereas mpidl also runs its loader and metrics.
+Prints the mean milliseconds per step of 1,024 ratings with plain SGD, as the median of the rounds.
+The PyTorch loops slice tensors in memory, whereas mpidl also runs its loader and metrics.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def train_mpidl(strategy: str, net: Factors, pairs: Tensor, ratings: Tensor) -> 
         test=None,
         verbose=False,
         sync={"strategy": strategy},
-        train={"micro_batches": 1},
+        defaults="0.12",
         optim={"name": "sgd", "lr": RATE, "momentum": 0, "weight_decay": 0, "nesterov": False},
     )
 
@@ -85,7 +85,7 @@ def train_mpidl(strategy: str, net: Factors, pairs: Tensor, ratings: Tensor) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, nargs="+", default=[20_000, 2_000_000])
-    parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("--steps", type=int, default=800)
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     world = mpidl.init()
@@ -106,13 +106,13 @@ def main() -> None:
             for name, train in contenders.items():
                 TIMES.clear()
                 train(Factors(rows), pairs, ratings)
-                seconds[rows, name].append(np.diff(TIMES[len(TIMES) // 4 :]))
+                seconds[rows, name].append(np.diff(TIMES[len(TIMES) // 4 :]).mean())
         dist.destroy_process_group()
         world.barrier()
     if world.is_root:
         print(f"| rows | {' | '.join(contenders)} |")
         for rows in args.rows:
-            medians = [np.median(np.concatenate(seconds[rows, name])) for name in contenders]
+            medians = [np.median(seconds[rows, name]) for name in contenders]
             print(f"| {rows:,} | {' | '.join(f'{1e3 * each:.2f}' for each in medians)} |")
 
 

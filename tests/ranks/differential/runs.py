@@ -18,7 +18,7 @@ EPOCHS = 2
 def train(recipe, context, folder, say):
     """Return the results of the run's last checkpoint and of the reference; on rank 0 only."""
     output = folder / f"run-{recipe.seed}"
-    tree = _settings(recipe, context.size, _dataset(recipe.samples, context, folder), output)
+    tree = _settings(recipe, _dataset(recipe.samples, context, folder), output)
     for index, steps in enumerate((recipe.resume_at, 0) if recipe.resume_at else (0,)):
         config = build_config(tree | {"train": tree["train"] | {"max_steps": steps}}, "recipe")
         trainer = Trainer(config, context, say=say, observers=[])
@@ -47,7 +47,7 @@ def _dataset(samples, context, folder):
     return str(path)
 
 
-def _settings(recipe, ranks, dataset, output):
+def _settings(recipe, dataset, output):
     data = {"train": dataset, "mean": 0.0, "std": 1.0, "shuffle": recipe.shuffle}
     model = {"name": f"{modules.__file__}:Net", **recipe.module_options()}
     optim = {"name": recipe.optimizer, "lr": training.RATES[recipe.optimizer]}
@@ -57,6 +57,7 @@ def _settings(recipe, ranks, dataset, output):
     if recipe.overlap != "off":  # tiny buckets are sent while the backward pass continues
         sync |= {"bucket_mib": 5e-5} | ({} if recipe.zero else {"overlap": recipe.overlap})
     return {
+        "defaults": "0.12",
         "data": data | ({"validation": dataset} if recipe.evaluates else {}),
         "model": model | {"frozen": ["*stem*"] if recipe.freezing == "always" else []},
         "loss": {} if recipe.loss == "mse" else {"name": f"{losses.__file__}:{recipe.loss}"},
@@ -66,7 +67,7 @@ def _settings(recipe, ranks, dataset, output):
         "train": {
             "epochs": EPOCHS,
             "global_batch": recipe.batch,
-            "micro_batches": recipe.micro_batches or ranks,
+            **({"micro_batches": recipe.micro_batches} if recipe.micro_batches else {}),
             "seed": recipe.seed,
             "output": str(output),
         },
