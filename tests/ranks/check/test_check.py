@@ -183,3 +183,11 @@ def test_random_numbers_that_cannot_be_disabled_are_not_shown_as_passed(check):
 def test_a_batch_norm_that_is_rarely_skipped_is_found(check):
     finding = check("model.norm=true", "model.fault=depth", "train.epochs=20", ONE_PASS)["ranks"]
     assert finding.status == "failed" and "model.synchronized" in finding.remedy
+
+
+@pytest.mark.ci("numpy")
+@pytest.mark.parametrize("fault", ["numpy", "mixing"])
+def test_one_pass_per_rank_is_checked_as_strictly(check, fault):
+    findings = statuses(check(f"model.fault={fault}", "defaults=0.12"))
+    assert findings["pytorch"] == {"numpy": "not checked", "mixing": "failed"}[fault]
+    assert findings["ranks"] == findings["resume"] == "passed"

@@ -70,8 +70,9 @@ def test_mean_over_atoms_is_named(configure, context):
     assert "term 2" in findings["batch"].cause
 
 
-def test_random_collation_is_replayed_but_has_no_whole_batch(configure, context):
-    statuses, _ = check(configure(collate="masking_collate"), context)
+@pytest.mark.parametrize("defaults", ["0.11", "0.12"])
+def test_random_collation_is_replayed_but_has_no_whole_batch(configure, context, defaults):
+    statuses, _ = check(configure(collate="masking_collate", defaults=defaults), context)
     assert statuses == EXACT | {"batch": "not checked"}
 
 
