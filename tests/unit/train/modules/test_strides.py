@@ -5,7 +5,7 @@ import pytest
 
 import mpidl
 from mpidl import checkpoint as ckpt
-from mpidl.cli import main
+from mpidl.cli.main import main
 from mpidl.errors import ConfigError
 from tests.support.raising import raises
 from tests.unit.train.modules.runs import store, train
