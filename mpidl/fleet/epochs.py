@@ -264,7 +264,7 @@ class EpochLoop:
         """Return whether a `break` may answer a stop, and so must skip no step. Collective."""
         if not self._must_stop or self.step == self.end:
             return False
-        return bool(objects.largest(self._context.comm, stops.is_announced))
+        return bool(objects.largest(self._context.comm, stops.may_be_known))
 
     # --- the steps of an epoch ---
     def take_steps(self) -> StepIterator:

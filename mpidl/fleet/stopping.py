@@ -15,7 +15,7 @@ from mpidl.comm import launcher, mpi, objects, watchdog
 from mpidl.comm.activity import Activity, meeting_of
 from mpidl.comm.context import Context, current, get_communicator
 from mpidl.comm.rendezvous import Purpose
-from mpidl.comm.signals import StopRequest
+from mpidl.comm.signals import SIGNALS, StopRequest
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.patches.workers import shield_workers
@@ -67,6 +67,13 @@ class Stops:
     def is_listening(self) -> bool:
         """Return whether this rank's loop acts on signals."""
         return self._signals is not None
+
+    @property
+    def may_be_known(self) -> bool:
+        """Whether the program can know of a request, by asking or by its own signal handler."""
+        handlers = filter(callable, map(signal.getsignal, (*SIGNALS, signal.SIGUSR2)))
+        owners = [getattr(handler, "__self__", None) for handler in handlers]
+        return self.is_announced or not all(isinstance(owner, StopRequest) for owner in owners)
 
     def record(self, requests: float) -> None:
         """Record the number of ranks that requested a stop, as summed by a training step."""

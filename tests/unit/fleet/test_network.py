@@ -1,5 +1,7 @@
 """What a loop passes on to its strategy, its checkpoints and its listeners."""
 
+import signal
+
 import numpy as np
 import pytest
 
@@ -101,3 +103,30 @@ def test_a_server_counts_the_steps_of_the_loop(tmp_path, monkeypatch):
     monkeypatch.setattr(phases, "note_step", note_step)
     run_program((0, 0), run)
     assert served[:3] == [1, 2, 1] and served[-1] == 3
+
+
+@pytest.mark.parametrize("source", ["none", "should_stop", "sums", "handler"])
+def test_a_break_that_may_answer_a_stop_skips_no_step(tmp_path, source):
+    def iterate(optimizer):
+        return optimizer.iterate_epochs(tmp_path / "data", 2, epochs=2, folder=tmp_path / "run")
+
+    def stop(context):
+        optimizer = build()
+        with pytest.raises(SystemExit):
+            for epoch in iterate(optimizer):
+                for _ in epoch:
+                    signal.raise_signal(signal.SIGUSR1)
+                    sums = optimizer.step(0.1, count=1)
+                    if source == "handler":
+                        signal.signal(signal.SIGTERM, print)
+                    assert source != "should_stop" or fleet.should_stop()
+                    assert source != "sums" or sums.stop
+                    break
+
+    def resume(context):
+        return [step for epoch in iterate(build()) for step, _ in epoch]
+
+    with data.ShardWriter(tmp_path / "data") as writer:
+        writer.append(x=np.zeros((6, 3)))
+    run_program((0, 0), stop)
+    assert run_program((0, 0), resume)[0] == [*range(3 if source == "none" else 1, 6)]

@@ -42,7 +42,7 @@ def test_such_a_module_is_exported(classify, tmp_path):
     runtime = pytest.importorskip("onnxruntime")
     path = classify("view")
     assert main(["export", str(path), "--out", str(tmp_path / "net.onnx")]) == 0
-    (scores,) = runtime.InferenceSession(tmp_path / "net.onnx").run(["probabilities"], {"x": X})
+    scores = runtime.InferenceSession(tmp_path / "net.onnx").run(None, {"x": X})[0]
     np.testing.assert_allclose(scores, mpidl.load(path).predict_proba(X), atol=1e-5)
 
 
