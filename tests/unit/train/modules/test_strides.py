@@ -42,8 +42,8 @@ def test_such_a_module_is_exported(classify, tmp_path):
     runtime = pytest.importorskip("onnxruntime")
     path = classify("view")
     assert main(["export", str(path), "--out", str(tmp_path / "net.onnx")]) == 0
-    scores = runtime.InferenceSession(tmp_path / "net.onnx").run(None, {"x": X})[0]
-    np.testing.assert_allclose(scores, mpidl.load(path).predict_proba(X), atol=1e-5)
+    labels = runtime.InferenceSession(tmp_path / "net.onnx").run(None, {"x": X})[0]
+    np.testing.assert_array_equal(labels, mpidl.load(path).predict(X))
 
 
 def test_the_error_names_a_wrong_size_instead_of_the_strides(classify):
