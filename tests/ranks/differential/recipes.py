@@ -85,7 +85,9 @@ def draw(seed):
             common["blocks"] = (*common["blocks"][1:], rng.choice(list(modules.NORM_BRANCHES)))
         specific = _draw_loop(rng) if seed % 2 else _draw_run(rng, common["blocks"])
         recipe = Recipe(seed, **common, **specific)
-        if _runs_in_pytorch(recipe):
+        # After frozen layers, the backward pass of batch norm has no sum that the ranks could mix.
+        is_unseen = recipe.has(["discarded batch norm"]) and recipe.freezing != Recipe.freezing
+        if _runs_in_pytorch(recipe) and not is_unseen:
             return recipe
 
 
