@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,8 @@ from mpidl.usercode.python_state import list_names
 
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
 BY_DEFAULT = "the defaults select one pass per rank"
+# The file in which `fit` passes on the initial weights of a module instance; see `store_instance`.
+_INSTANCE_WEIGHTS = re.compile(r"-[0-9a-f]{12}\.safetensors$")
 
 
 def with_micro_batches(config: Config, count: int, rounds: bool | None = None) -> Config:
@@ -71,7 +74,8 @@ def prefers_one_pass(config: Config) -> bool:
 
     Fine-tuning keeps its micro-batches, because memory is usually its limit.
     """
-    if config.train.sets_micro_batches or config.model.weights or config.model.name in SHIPPED:
+    is_pretrained = config.model.weights and not _INSTANCE_WEIGHTS.search(config.model.weights)
+    if config.train.sets_micro_batches or is_pretrained or config.model.name in SHIPPED:
         return False
     return _may_be_unsplit(config) and has_default(config.defaults, "one_pass")
 

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
 from mpidl.train.micro_batches import plan_micro_batches
@@ -37,3 +38,12 @@ def test_a_resumed_run_keeps_its_count_and_its_bits(tmp_path, context, first, co
     ]
     values = [ckpt.read_checkpoint(path).buffers["parameters"] for path in paths]
     np.testing.assert_array_equal(*values)
+
+
+@pytest.mark.ci
+def test_the_initial_weights_of_an_instance_are_no_fine_tuning(tmp_path):
+    module = pytest.importorskip("torch").nn.Linear(5, 3)
+    x = np.random.default_rng(0).normal(size=(48, 5)).astype("f4")
+    mpidl.fit(x, np.arange(48) % 3, model=module, epochs=1, defaults="0.12", output=tmp_path / "a")
+    config = ckpt.read_checkpoint(ckpt.list_checkpoints(tmp_path / "a/checkpoints")[0]).meta.config
+    assert config["model"]["weights"] and config["train"]["micro_batches"] == 1
