@@ -8,6 +8,8 @@ from tests.jobs.hangs.programs import draw_program
 from tests.jobs.helpers import finish, start
 from tests.support.jobs.network import two_hosts  # noqa: F401
 
+pytestmark = pytest.mark.needs("cluster")
+
 
 @pytest.fixture
 def run(request, tmp_path):

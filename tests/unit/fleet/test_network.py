@@ -8,8 +8,10 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl import data, fleet, nn, optim
 from mpidl.checkpoint.lock.job import LoopLock
-from mpidl.comm import phases
+from mpidl.comm import phases, watchdog
+from mpidl.errors import ConfigError
 from mpidl.sync import RunInfo
+from tests.support.raising import raises
 from tests.support.thread_programs import run_program
 
 
@@ -130,3 +132,78 @@ def test_a_break_that_may_answer_a_stop_skips_no_step(tmp_path, source):
         writer.append(x=np.zeros((6, 3)))
     run_program((0, 0), stop)
     assert run_program((0, 0), resume)[0] == [*range(3 if source == "none" else 1, 6)]
+
+
+def test_an_untouched_model_is_initialized_with_the_seed():
+    def run(context):
+        optimizer = build(layers=[nn.ReLU(), nn.Dense(1)], seed=5)
+        values = optimizer.values().copy()
+        optimizer.model.parameters.initialize(5)
+        assert values.any() and np.array_equal(values, optimizer.values())
+
+    run_program((0, 0), run)
+
+
+def test_the_timeout_reaches_the_watchdog():
+    def run(context):
+        watchdog.start = lambda comm, seconds: limits.append(seconds)  # `run_program` restores it
+        fleet.init(watchdog=7)
+        fleet.init()
+
+    limits = []
+    run_program((0,), run)
+    assert limits == [7, None]
+
+
+def test_hogwild_adds_sparse_values_of_all_ranks():
+    def run(context):
+        fleet.init("hogwild")
+        optimizer = build()
+        before = optimizer.values().copy()
+        context.barrier()
+        optimizer.strategy.add(np.array([0, 1 + context.rank]), np.array([1, 5], "f4"))
+        context.barrier()
+        assert (optimizer.values() - before)[:4] == pytest.approx([2, 5, 5, 0])
+
+    run_program((0, 0), run)
+
+
+def test_skipped_steps_are_counted_and_a_closed_optimizer_ends_its_loop(tmp_path, monkeypatch):
+    def run(context):
+        optimizer = build()
+        epochs = optimizer.iterate_epochs(tmp_path / "data", 2, epochs=2)
+        list(next(epochs))
+        second = next(epochs)
+        optimizer.close()
+        with raises(ConfigError, match="closed"):
+            next(iter(second))
+
+    steps = []
+    with data.ShardWriter(tmp_path / "data") as writer:
+        writer.append(x=np.zeros((6, 3)))
+    monkeypatch.setattr(phases, "note_step", lambda optimizer, lr, step: steps.append(step))
+    run_program((0,), run)
+    assert steps == [1, 2, 3]
+
+
+def test_a_second_network_must_have_the_same_ranks():
+    def run(context):
+        other = build()
+        fleet.init(context.comm.Split(context.rank))
+        with raises(ConfigError, match="same ranks"):
+            build(others={"critic": other})
+
+    run_program((0, 0), run)
+
+
+@pytest.mark.parametrize("counts", [(3, 0), (1, 3)])
+def test_each_sample_has_the_same_weight(counts):
+    def run(context):
+        optimizer = build(lambda *parts: optim.SGD(*parts, momentum=0))
+        count = counts[context.rank]
+        total = count * (1 + context.rank)
+        optimizer.model.parameters.gradients[...] = total / max(optimizer.loss_divisor(count), 1)
+        optimizer.step(1, count=count)
+        return -optimizer.values()[0]
+
+    assert run_program((0, 0), run) == pytest.approx([np.average([1, 2], weights=counts)] * 2)

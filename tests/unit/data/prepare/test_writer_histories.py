@@ -9,6 +9,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 
@@ -76,6 +77,17 @@ def test_a_simulation_outlasts_exits_and_power_cuts(seed, cuts, monkeypatch):
         folder = rng.choice([SET, *drawn.copies])
         on_ranks(rng.randint(1, 3), partial(simulation.run, folder), seed)
         simulation.check_finished(folder)
+
+
+def test_a_batch_of_large_samples_is_written_directly(monkeypatch):
+    monkeypatch.setattr("mpidl.data.prepare.growing.choice.DIRECT_BYTES", 8)
+    monkeypatch.setattr("mpidl.data.prepare.growing.direct.layout.HELD_BYTES", 1 << 40)
+    monkeypatch.setattr("mpidl.data.prepare.writer.choose_box_shape", lambda *field: (2,))
+    fields = {"x": np.arange(21.0).reshape(3, 7), "y": -np.arange(15.0).reshape(3, 5)}
+    with ShardWriter(SET, direct=True) as writer:
+        writer.append(**fields)
+    with h5py.File(next(SET.glob("*.h5"))) as file:
+        np.testing.assert_equal({name: file[name][:] for name in fields}, fields)
 
 
 def to_fields(numbers):
