@@ -125,6 +125,10 @@ running_node = _find("torch._C._current_autograd_node", "recognize nested backwa
 queue_callback = _find(
     "torch.autograd.Variable._execution_engine.queue_callback", "act after a backward pass"
 )
+# Takes roots, their gradients, keep_graph, create_graph, inputs, allow_unreachable, accumulate_grad
+run_backward = _find(
+    "torch.autograd.Variable._execution_engine.run_backward", "start a short backward pass quickly"
+)
 is_plain_backward = _find("torch.autograd._is_checkpoint_valid", "tell `backward` from `grad`")
 
 

@@ -63,6 +63,7 @@ TARGETS = [
         "sync inference/jobs/test_counter.py inference/jobs/test_shares.py",
     ),
     _group("fleet", "fleet"),
+    _group("task/rounding", "train/state/test_rewritten_data.py fleet/test_state.py"),
     _group("data/staging", "data/staging"),
     _group(
         "distributed/paddle/calls distributed/paddle/spelling distributed/paddle/tasks",
@@ -75,7 +76,7 @@ TARGETS = [
     _group(
         "data/formats/joined data/storage/arrays/blank_rows data/sources/grids/space "
         "config/suggest/fields modeling/fields/former_axes modeling/baselines/groups "
-        "task/constants task/rounding report/causes",
+        "task/constants report/causes",
         "data/prepare/test_joining.py data/sources/test_bad_chunks.py report/test_curves.py "
         "modeling/fields/test_sweeps.py modeling/test_groups.py train/state/test_rewritten_data.py",
     ),

@@ -21,7 +21,7 @@ from mpidl.nn.torch.loss import TorchLoss
 from mpidl.nn.torch.module import ModulePass, TorchModule
 from mpidl.nn.torch.tensors import to_tensor
 from mpidl.nn.torch.tracking.failures import is_error_of_pass
-from mpidl.patches.private import sparse_indices, sparse_values
+from mpidl.patches.private import run_backward, sparse_indices, sparse_values
 
 ModuleInputs: TypeAlias = Tensor | dict[str, Tensor]
 
@@ -41,8 +41,10 @@ def find_lean_module(model: Model) -> TorchModule | None:
         return None
     if layer._trial.effects.has_changes or layer._compile or layer.needs_input_gradient:
         return None
+    if model.parameters.external or not run_backward:
+        return None
     is_in_buffer = all(each.dtype == layer._dtype for each in layer._binding.trained.values())
-    return layer if is_in_buffer and not model.parameters.external else None
+    return layer if is_in_buffer else None
 
 
 class LeanPasses:
@@ -94,7 +96,10 @@ class LeanPasses:
             sums = LossSums(result.total, result.correct, result.present)
             root, slope = outputs, to_tensor(result.gradient).to(outputs.dtype)
         if root.requires_grad:
-            self._run_code("the backward pass", torch.autograd.backward, root, slope)
+            # The checks of `torch.autograd.backward` would take a tenth of a step.
+            slopes = (torch.ones_like(root) if slope is None else slope,)
+            options = False, False, (), True, True
+            self._run_code("the backward pass", run_backward, (root,), slopes, *options)
         return sums
 
     def _run_code(self, part: str, function: Callable[..., Tensor], *arguments: object) -> Tensor:

@@ -187,7 +187,10 @@ class TorchLoss(Loss, PythonState):
             The root of the backward pass, its gradient, and `total` and `present` of `LossResult`.
         """
         try:
-            value, factor, count = self._reduce(outputs, targets)
+            # The denominator of a whole batch cancels out, unless it is zero.
+            value, factor, count = self._reduce(outputs, targets, intercepts=False)
+            if math.isnan(number := value.item()):
+                value, factor, count = self._reduce(outputs, targets)
         except (Exception, SystemExit) as error:
             if not failures.is_user_error(error):
                 raise
@@ -195,10 +198,8 @@ class TorchLoss(Loss, PythonState):
         if not factor or count == 0:  # a mean of no targets may have NaN gradients
             return outputs, torch.zeros_like(outputs), 0.0, 0.0
         samples = outputs.shape[0]
-        if count is SUM:
-            count = 1.0
         slope = None if factor == samples else torch.full_like(value, factor / samples)
-        return value, slope, value.item() * factor, count or samples
+        return value, slope, number * factor, count or samples
 
     def _differentiate(self, value: Any, x: Any, factor: Any) -> Any:
         """Return the gradient of `factor * value` with respect to `x`; store those of loss
@@ -227,13 +228,17 @@ class TorchLoss(Loss, PythonState):
             outputs, targets = contiguous_copy(outputs), contiguous_copy(targets)
         return self.function(outputs, targets)
 
-    def _reduce(self, x: Any, targets: Any, device: str = "") -> _Reduced:
+    def _reduce(
+        self, x: Any, targets: Any, device: str = "", *, intercepts: bool = True
+    ) -> _Reduced:
         """Call the loss function, and express its result as a sum and a count of samples.
 
         Args:
             device: A device type on which the count may stay.
+            intercepts: Whether to find the denominators of PyTorch's loss functions.
         """
-        reductions = TorchReductions() if self._intercepts and self.has_weights else None
+        intercepts = intercepts and self._intercepts and self.has_weights
+        reductions = TorchReductions() if intercepts else None
         with reductions or nullcontext():
             result = self.call_function(x, targets)
         if isinstance(result, tuple) and len(result) == 2:

@@ -41,7 +41,7 @@ MAX_STEPS = 128
 MAX_BYTES = 8 << 20  # of the staged samples
 # A burst is at most this part of the steps so far. The ranks' learning rates then stay close, even
 # in a warmup.
-MAX_FRACTION = 1 / 4
+MAX_FRACTION = 1 / 2
 
 
 def can_burst(parts: Parts, observers: Sequence[Observer]) -> bool:

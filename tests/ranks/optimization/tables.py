@@ -94,6 +94,10 @@ def summed_error(outputs, targets):
     return mse_loss(outputs, targets, reduction="sum") / 8
 
 
+def selected_error(outputs, targets):
+    return mse_loss(outputs[targets > 0], targets[targets > 0])
+
+
 def masked_error(outputs, targets):
     is_known = targets > 0
     return ((outputs - targets).square() * is_known).sum(), is_known.sum()

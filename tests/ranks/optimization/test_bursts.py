@@ -38,7 +38,7 @@ VARIANTS = {
     },
     **{
         name: {"loss": {"name": f"{tables.__file__}:{name}_error"}}
-        for name in ("mean", "summed", "masked")
+        for name in ("mean", "summed", "selected", "masked")
     },
 }
 
