@@ -23,7 +23,7 @@ from mpidl.data.schema.field import (
     plain_name,
 )
 from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
-from mpidl.data.schema.moments import Moments, statistics_of
+from mpidl.data.schema.moments import Moments, find_unmarked_range, statistics_of
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
 from mpidl.data.sources.source import Source
@@ -118,10 +118,7 @@ class Tally:
         assert self.moments is not None
         bounds = np.array([self.moments.smallest.min(), self.moments.largest.max()])
         if are_marks(bounds).any():
-            plain = array[~(are_marks(array) | np.isnan(array))]
-            if not plain.size:
-                return
-            bounds = np.array([plain.min(), plain.max()], np.float64)
+            bounds = find_unmarked_range(array)
         low, high = bounds.tolist()
         self.extent = (min(self.extent[0], low), max(self.extent[1], high))
 

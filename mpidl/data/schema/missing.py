@@ -26,6 +26,7 @@ MARKS = (
 )
 _SINGLE = np.array(MARKS, np.float32)
 _EITHER = {*MARKS, *_SINGLE.tolist(), 9.96921e36}
+CHECKED_AT_ONCE = 1 << 18  # elements, whose mask stays in the processor's cache
 
 
 def may_be_mark(low: float, high: float) -> bool:
@@ -145,6 +146,18 @@ class MissingValues:
         )
 
 
+def are_all_finite(array: np.ndarray, *, allows_nan: bool = False) -> bool:
+    """Return whether an array has no infinity and, unless that is allowed, no NaN."""
+    if array.dtype.kind != "f":
+        return True
+    blocks = [array]
+    if array.size > CHECKED_AT_ONCE and array.flags.c_contiguous:
+        blocks = np.split(array.reshape(-1), range(CHECKED_AT_ONCE, array.size, CHECKED_AT_ONCE))
+    if allows_nan:
+        return not any(np.isinf(block).any() for block in blocks)
+    return all(np.isfinite(block).all() for block in blocks)
+
+
 def find_missing(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
     """Return a mask of the elements that are NaN or a fill value."""
     is_missing = find_fill(array, fill)
@@ -182,6 +195,8 @@ def stand_ins(field: Field, statistics: Statistics) -> tuple[float, ...]:
 
 def with_nan(array: NDArray[Any], fill: Fill | None) -> NDArray[Any]:
     """Return the array with fill values replaced by NaN."""
+    if fill is None:
+        return array
     bad = find_fill(array, fill)
     return np.where(bad, np.nan, array) if bad.any() else array
 

@@ -16,6 +16,7 @@ from mpidl.data.prepare.fields import has_statistics, infer_fields
 from mpidl.data.prepare.growing.records import SampleSchema
 from mpidl.data.schema.field import LONGEST, Arrays, Field, FieldMetadata, plain_name, to_storable
 from mpidl.data.schema.grid import MAX_COORDINATE, NO_GRID, NO_GRIDS, FieldGrid
+from mpidl.data.schema.missing import are_all_finite
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan, Role
 from mpidl.data.schema.sequences import to_utf8
 from mpidl.data.sources.axes import Dimension, name_axes
@@ -59,12 +60,12 @@ def to_stored_values(array: np.ndarray) -> np.ndarray:
 def check_appended(name: str, array: np.ndarray, schema: SampleSchema, first: int) -> None:
     """Reject values that no dataset can hold, in the stored samples from number `first` on."""
     described = schema.fields[name]
+    allows_nan = schema.missing and has_statistics(described)
     if array.dtype.kind == "i" and described.role == "label":
         bad = array < 0
         rule = "must not be negative, since integer labels are classes"
         remedy = "number the classes from 0; for a continuous target, append floats"
-    elif array.dtype.kind == "f" and not np.isfinite(array).all():
-        allows_nan = schema.missing and has_statistics(described)
+    elif not are_all_finite(array, allows_nan=allows_nan):
         bad = np.isinf(array) if allows_nan else ~np.isfinite(array)
         rule = "must be finite"
         remedy = "skip that sample; if NaN marks missing values, pass missing=True"

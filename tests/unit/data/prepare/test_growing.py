@@ -15,7 +15,6 @@ from mpidl.cli.main import main
 from mpidl.data import Reader, ShardWriter
 from mpidl.data.prepare.growing import ledger, spool
 from mpidl.data.prepare.writer import SplitWriter, WriteOptions, write_dataset
-from mpidl.data.schema import moments
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.arrays.hash_tree import hash_blocks
 from mpidl.errors import DataError, MpidlError, SecurityError
@@ -284,14 +283,8 @@ def test_the_site_requires_signatures(is_sealed, keys, monkeypatch):
         pass
 
 
-@pytest.mark.parametrize("dtype", ["f4", "f8"])
-def test_the_kernels_give_the_results_of_numpy_and_hashlib(dtype):
-    rng = np.random.default_rng(0)
-    for shape in [(1, 2), (7, 1), (8, 64), (129, 65), (1003, 1), (1000, 3), (300, 130)]:
-        x = rng.normal(50, 2, shape).astype(dtype)
-        x[:, 1:2] = 0.1
-        strided = np.repeat(x, 2, axis=1)[:, ::2]
-        np.testing.assert_equal(vars(moments.Moments.of(x)), vars(moments.Moments.of(strided)))
-    data = x.reshape(-1).view(np.uint8)[1:]
+@pytest.mark.parametrize("size", [156_000, 312_000])
+def test_the_kernel_gives_the_digests_of_hashlib(size):
+    data = np.random.default_rng(0).integers(256, size=size, dtype=np.uint8)[1:]
     blocks = np.split(data, range(4096, len(data), 4096))
     assert hash_blocks(data) == b"".join(hashlib.sha256(block).digest() for block in blocks)

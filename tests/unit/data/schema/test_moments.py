@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 from fractions import Fraction
+from functools import cache, partial
+from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,8 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from mpidl.backend.kernels import library_path, load_library, supported_levels
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
-from mpidl.data.schema import moments
+from mpidl.data.schema import binding, missing, moments
 from mpidl.data.schema.field import MAX_CHANNELS
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.schema.moments import Moments, channels_of, statistics_of
@@ -106,3 +111,68 @@ def test_a_constant_channel_has_no_deviation() -> None:
         part[:, 1] = rng.standard_normal(count)
         held.add(part)
     assert held.mean[0] == np.float32(0.1) and held.deviations()[0] == 0
+
+
+DTYPES = ["u1", "i1", "i2", "u2", "i4", "i8", "u8", "f2", "f4", "f8", ">f4", "?"]
+EDGES = [(1, 2), (7, 1), (9, 8), (129, 64), (129, 65), (403, 257), (20, 519), (16_500, 3)]
+
+
+@pytest.fixture(params=supported_levels())
+def level(request, monkeypatch):
+    """Use the kernels of one instruction set, or the best ones if that set was not built."""
+    if load_library() is None:
+        pytest.skip("needs a C compiler")
+    if (path := library_path(request.param)).exists():
+        monkeypatch.setattr(binding, "load_library", lambda: (ctypes.CDLL(str(path)), ""))
+    monkeypatch.setattr(moments, "_bind_kernel", cache(moments._bind_kernel.__wrapped__))
+
+
+def with_numpy(function, array):
+    with mock.patch.object(moments, "_bind_kernel", lambda name: None):
+        return function(array)
+
+
+def list_bits(block):
+    return np.array(list(vars(Moments.of(block)).values())).tobytes()
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_the_kernel_gives_the_bits_of_numpy(level, dtype):
+    rng = np.random.default_rng(0)
+    for shape, gaps in product(EDGES, (0, 0.01, 0.4) if "f" in dtype else (0,)):
+        largest = np.iinfo(dtype).max if dtype[0] in "iu" else 50
+        block = (rng.uniform(-("u" not in dtype), 1, shape) * largest).astype(dtype)
+        block[:, 1:2] = 0.1 if "f" in dtype else largest
+        if gaps:
+            block[rng.random(shape) < gaps] = block[:, 2:3] = np.nan
+        expected = with_numpy(list_bits, block)
+        for arranged in (block, np.asfortranarray(block), block.repeat(2, axis=1)[:, ::2]):
+            assert moments._compute_in_c(arranged).tobytes() == expected, (shape, gaps)
+
+
+@pytest.mark.parametrize("extreme", [1e160, 1.7e308, np.inf])
+def test_overflowing_values_give_the_bits_of_numpy(level, extreme):
+    rng = np.random.default_rng(0)
+    for values in ([extreme], [extreme, 1], [extreme, -extreme], [extreme, -extreme, 1, np.nan]):
+        block = rng.choice(values, (300, 3))
+        assert list_bits(block) == with_numpy(list_bits, block)
+
+
+@pytest.mark.parametrize("dtype", ["u1", "i2", "i8", "f4", "f8"])
+def test_the_range_without_sentinel_values(level, dtype, monkeypatch):
+    monkeypatch.setattr(moments, "BLOCK", 50)
+    marks = {"u": [99], "i": [-999, -99, 9999], "f": [-999.9, 1e20, 99.9, np.nan]}[dtype[0]]
+    values = np.random.default_rng(0).permutation([*range(3, 90), *marks * 40]).astype(dtype)
+    for find in (moments.find_unmarked_range, partial(with_numpy, moments.find_unmarked_range)):
+        assert find(values).tolist() == find(np.sort(values)).tolist() == [3, 89]
+        assert find(np.array(marks, dtype)).tolist() == [np.inf, -np.inf]
+
+
+def test_each_block_is_checked_for_infinities(monkeypatch):
+    monkeypatch.setattr(missing, "CHECKED_AT_ONCE", 4)
+    for place, value, allows_nan in product(range(10), (1, np.nan, -np.inf), (False, True)):
+        array = np.zeros((2, 5))
+        array.flat[place] = value
+        is_valid = value == 1 or (allows_nan and np.isnan(value))
+        for arranged in (array, array.T):
+            assert missing.are_all_finite(arranged, allows_nan=allows_nan) == is_valid
