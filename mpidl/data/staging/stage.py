@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -65,8 +66,9 @@ class Staging:
         mpi.stop_in_finalize(self.close)
         COLLECTOR.pause()
         if background:
-            self._thread.start()
-        else:
+            with suppress(RuntimeError):  # the process may start no further thread
+                self._thread.start()
+        if self._thread.ident is None:
             self._run()
 
     @property

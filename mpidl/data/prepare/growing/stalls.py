@@ -24,7 +24,10 @@ class StallReporter:
         self._deadlines: dict[str, float] = {}  # by message
         self._closed = threading.Event()
         if self._limit:
-            threading.Thread(target=self._run, name="mpidl-writer", daemon=True).start()
+            try:
+                threading.Thread(target=self._run, name="mpidl-writer", daemon=True).start()
+            except RuntimeError:
+                logger.warning(f"rank {rank} cannot start a thread to report a stalled writer")
 
     @contextmanager
     def watch(self, activity: str, timeouts: int = 1) -> Iterator[None]:

@@ -150,6 +150,7 @@ def test_the_kernel_gives_the_bits_of_numpy(level, dtype):
             assert moments._compute_in_c(arranged).tobytes() == expected, (shape, gaps)
 
 
+@pytest.mark.filterwarnings("ignore:invalid value")
 @pytest.mark.parametrize("extreme", [1e160, 1.7e308, np.inf])
 def test_overflowing_values_give_the_bits_of_numpy(level, extreme):
     rng = np.random.default_rng(0)

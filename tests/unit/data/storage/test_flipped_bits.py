@@ -49,15 +49,16 @@ def test_the_tree_replaces_the_serial_hash(tmp_path, monkeypatch):
 
 
 def test_the_tree_does_not_trust_its_stored_levels(tmp_path, monkeypatch):
-    x, shard, path, start = write_shard(tmp_path / "set", 9000, 100)
-    crcs = shard_index.crc_blocks(np.fromfile(path, np.uint8, start + x.nbytes))
+    _, shard, path, start = write_shard(tmp_path / "set", 9000, 100)
+    stored = np.memmap(path, np.uint8)
+    size = shard_index.read_index(lambda at, n: stored[at : at + n], shard.index).size
+    crcs = shard_index.crc_blocks(np.fromfile(path, np.uint8, size))
     monkeypatch.setattr(shard_index, "crc_blocks", lambda data: crcs)
     assert shard_index.matches_index(path, shard.index, bool)
-    stored = np.memmap(path, np.uint8)
     stored[start] ^= 1
     assert not shard_index.matches_index(path, shard.index, bool)
-    digests = hash_tree.hash_blocks(np.array(stored[: start + x.nbytes]))
-    stored[start + x.nbytes : shard.index.offset] = list(digests)
+    digests = hash_tree.hash_blocks(np.array(stored[:size]))
+    stored[size : shard.index.offset] = list(digests)
     assert not shard_index.matches_index(path, shard.index, bool)
 
 

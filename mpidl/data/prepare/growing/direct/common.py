@@ -47,7 +47,8 @@ class CommonShards:
         spool = self._spool
         path = context.bcast_object(spool.name_new_shard(), Path)
         with self._ranks.working():
-            self._shard = shard = OpenShard(path, spool.lay_out(schema))
+            layout = spool.lay_out(schema)
+            self._shard = shard = OpenShard(path, layout, spans_hosts=context.nodes > 1)
             if context.is_root:
                 spool.flush()
                 shard.pages.file.truncate(0)  # creates it

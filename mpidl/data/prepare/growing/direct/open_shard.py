@@ -24,8 +24,8 @@ class OpenShard:
         rows: The number of whole samples. A caller of `add_stripe` must update it.
     """
 
-    def __init__(self, path: Path, layout: DirectLayout) -> None:
-        self.pages = HashedFile(path)
+    def __init__(self, path: Path, layout: DirectLayout, *, spans_hosts: bool = False) -> None:
+        self.pages = HashedFile(path, spans_hosts=spans_hosts)
         self.rows = 0
         self._layout = layout
         self._tallies = {name: Tally.of(field) for name, field in layout.schema.fields.items()}
