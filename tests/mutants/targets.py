@@ -55,7 +55,8 @@ TARGETS = [
         "data/schema/writer_record files/heartbeat files/interpreter",
         "data/prepare/test_growing.py data/prepare/test_writer_histories.py "
         "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py "
-        "data/prepare/test_writer_direct.py data/prepare/test_writer_recovery.py",
+        "data/prepare/test_writer_direct.py data/prepare/test_writer_recovery.py "
+        "data/prepare/test_placing.py",
     ),
     _group(
         "sync/asynchronous sync/synchronous/averaging sync/synchronous/gossip "

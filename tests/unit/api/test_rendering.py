@@ -35,6 +35,7 @@ def test_a_reference_without_an_argument_keeps_its_name() -> None:
 
 def test_a_note_for_commands_is_suppressed() -> None:
     assert render_note("note: " + MessageText(Phrase("regression_note", "anything"))) == ""
+    assert render_note("so " + MessageText(Phrase("shard", "shard them"))) == "so try again"
 
 
 @pytest.mark.parametrize(("single_rank", "prefix"), [(True, ""), (False, "rank 0, ")])

@@ -1,6 +1,7 @@
 """Paddle's arguments on thread ranks, and the rule that distinguishes them from mpidl's."""
 
 import sys
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -28,8 +29,25 @@ def run_world(function):
 
 
 @pytest.mark.parametrize("members", [[0, 1, 2], [1, 2]], ids=str)
-def test_calls_equal_numpy(members):
-    run_world(lambda: check_paddle_calls(np.array, members))
+@pytest.mark.parametrize("order", "CF")  # a call works on a copy of a Fortran array
+def test_calls_equal_numpy(members, order):
+    run_world(lambda: check_paddle_calls(partial(np.array, order=order), members))
+
+
+def test_each_target_must_be_writable():
+    def run():
+        fixed, blocks = np.broadcast_to(np.zeros(2), 2), [ARRAY] * 3
+        for call in (
+            lambda: dist.scatter(fixed, blocks, src=0),
+            lambda: dist.reduce_scatter(fixed, blocks),
+            lambda: dist.all_gather([fixed] * 3, ARRAY),
+            lambda: dist.recv(fixed, src=0, sync_op=False),
+        ):
+            with raises(CollectiveError, match="read-only|writable"):
+                call()
+        dist.all_gather([], fixed)
+
+    run_world(run)
 
 
 def test_tasks_and_mistakes():

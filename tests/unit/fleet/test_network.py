@@ -1,23 +1,21 @@
 """What a loop passes on to its strategy, its checkpoints and its listeners."""
 
 import signal
+from functools import partial
 
 import numpy as np
 import pytest
 
+import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl import data, fleet, nn, optim
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.comm import phases, watchdog
-from mpidl.errors import ConfigError
-from mpidl.sync import RunInfo
+from mpidl.errors import ConfigError, ShapeError
+from mpidl.sync import AllReduce, RunInfo
 from tests.support.raising import raises
+from tests.support.strategies.small_loops import build
 from tests.support.thread_programs import run_program
-
-
-def build(rule=optim.SGD, layers=(), **options):
-    model = nn.Model([nn.Dense(2), *layers], (3,), fleet.create_ops("numpy"))
-    return fleet.DistributedOptimizer(rule(model.parameters, model.ops), model, **options)
 
 
 def test_the_strategy_learns_the_facts_of_the_loop():
@@ -207,3 +205,59 @@ def test_each_sample_has_the_same_weight(counts):
         return -optimizer.values()[0]
 
     assert run_program((0, 0), run) == pytest.approx([np.average([1, 2], weights=counts)] * 2)
+
+
+def test_a_strategy_knows_which_ranks_have_gpus(monkeypatch):
+    def run(context, backends):
+        model = nn.Model([nn.Dense(2)], (3,), fleet.create_ops("numpy"))
+        sgd = optim.SGD(model.parameters, model.ops)
+        model.ops.name = backends[context.rank]
+        with raises(ConfigError, option="clip_norm"):  # before the strategy touches a device
+            fleet.distributed_optimizer(sgd, model, clip_norm=-1)
+
+    facts = []
+    monkeypatch.setattr(AllReduce, "check", lambda options, run: facts.append(run))
+    for backends in ("numpy", "cupy"), ("cupy", "cupy"):
+        run_program((0, 0), partial(run, backends=backends))
+        assert (facts[-1].host_memory, facts[-1].mixed) == (False, "numpy" in backends)
+
+
+def test_the_normalization_is_checked_and_saved(tmp_path):
+    def run(context):
+        model = nn.Model([nn.Dense(2)], (3,), fleet.create_ops("numpy"))
+        scaling = mpidl.Normalization(model, {"u": (3, 2)}, {"v": (-1, 5)})
+        with raises(ShapeError):
+            build(layers=[nn.Dense(4)], normalization=scaling)
+        sgd = optim.SGD(model.parameters, model.ops)
+        optimizer = fleet.distributed_optimizer(sgd, model, normalization=scaling)
+        return optimizer.save(tmp_path), model.forward(np.ones((1, 3), "f4"))[0]
+
+    path, outputs = run_program((0, 0), run)[0]
+    assert mpidl.load_model(path)(np.full((1, 3), 5.0)) == pytest.approx(5 * outputs - 1)
+
+
+def test_a_rank_without_samples_contributes_zeros_whatever_its_buffer_holds():
+    def run(context):
+        optimizer = build(lambda *parts: optim.SGD(*parts, momentum=0))
+        for has_pass in False, True:
+            optimizer.loss_divisor(context.rank)
+            optimizer.model.parameters.gradients[...] = 0.5 if context.rank else np.nan
+            if has_pass:
+                optimizer.on_gradients_ready(0, optimizer.model.parameters.length)
+            optimizer.step(1, count=context.rank)
+        for settings, layers in ({}, [nn.BatchNorm()]), ({"strategy": "zero", "stage": 3}, []):
+            fleet.init(**settings)
+            with raises(ConfigError, match="has run none"):
+                build(layers=layers).step(1, count=0)
+        return optimizer.values()[0]
+
+    assert run_program((0, 0), run) == [-2, -2]
+
+
+def test_a_barrier_waits_for_all_ranks():
+    def run(context):
+        context.comm.job.sleep(context.rank)
+        fleet.barrier_worker()
+        return context.comm.job.now
+
+    assert min(run_program((0, 0), run)) >= 1

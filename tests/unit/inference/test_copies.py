@@ -167,7 +167,7 @@ def test_a_run_that_has_predicted_names_what_can_be_pickled(rng):
 
 
 @pytest.mark.core
-def test_a_copy_gets_a_backend_with_the_same_settings():
+def test_a_copy_gets_a_backend_with_the_same_settings(monkeypatch):
     for use_c in (False, NumpyOps().has_c_kernels):
         recipe = BackendRecipe.of(NumpyOps(None, use_c=use_c))
         assert (
@@ -175,6 +175,8 @@ def test_a_copy_gets_a_backend_with_the_same_settings():
         )
     gpu = SimpleNamespace(name="cupy", device=2, tf32=True)
     assert BackendRecipe.of(gpu) == BackendRecipe("cupy", 2, tf32=True)
+    monkeypatch.setattr("mpidl.inference.copies.create_ops", lambda *args, tf32: (*args, tf32))
+    assert BackendRecipe.of(gpu).create() == ("cupy", 2, True)
     for kind, index, expected in [("cpu", None, ("torch-cpu", 0)), ("cuda", 3, ("torch", 3))]:
         ops = SimpleNamespace(name="torch", device=SimpleNamespace(type=kind, index=index))
         assert BackendRecipe.of(ops) == BackendRecipe(*expected)

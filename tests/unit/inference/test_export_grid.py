@@ -9,6 +9,8 @@ import pytest
 import mpidl
 from mpidl import nn
 from mpidl.cli.main import main
+from mpidl.inference.any_model import Replicated, open_loaded_model
+from mpidl.inference.export.grid import resize_grid
 from tests.support.training.outcome import (
     command,
     in_temporary_folder,  # noqa: F401
@@ -120,7 +122,7 @@ def test_a_module_in_pytorch_and_onnx(kind, rng):
     [
         ((4,), "a.onnx --grid 8", "must be fields on one grid"),
         ((4, 4, 1), "a.onnx --grid 8", r"training grid is (4, 4)"),
-        ((4, 4, 1), "a.onnx --grid 8,8", "dense1.weight"),
+        ((4, 4, 1), "a.onnx --grid 1,8", "dense1.weight"),
         ((4, 4, 1), "a.onnx --grid 8x8", "--grid"),
         ((4, 4, 1), "a.safetensors --grid 8,8", "no grid size"),
     ],
@@ -130,3 +132,16 @@ def test_errors(shape, arguments, message, capsys):
     mpidl.save_model("model.h5", build([nn.Flatten(), nn.Dense(2)], shape))
     assert main(["export", "model.h5", *arguments.split()])
     assert message in capsys.readouterr().err and not list(Path().glob("a.*"))
+
+
+@pytest.mark.core
+def test_a_forecast_gets_frames_of_the_new_size(rng):
+    pytest.importorskip("torch")
+    Path("net.py").write_text(MODULE)
+    train(**frames(rng), model={"name": "net.py:Net"})
+    run = open_loaded_model("run", mpidl.init(), "numpy", None, Replicated())
+    for invalid in (5, 0), (5, 7.0):
+        with pytest.raises(mpidl.errors.ConfigError, match="positive"):
+            resize_grid(run, invalid)
+    resize_grid(run, (5, 7))
+    assert (run.task.spec.features[0].shape, run.task.input_shape) == ((3, 5, 7), (5, 7, 2))

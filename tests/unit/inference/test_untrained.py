@@ -57,7 +57,12 @@ def test_records_may_have_unsigned_64_bit_ids(context):
     assert predictor.predict_records(list(map(predictor.prepare, records)))["loud"] == ["A", "B"]
 
 
-def test_a_module_with_weights(context):
+def test_a_module_without_weights_gets_one_note(context, capsys):
+    _, predictor = predict("net.py:Net", context)
+    assert capsys.readouterr().err.count("note:") == 1 and predictor.about["model"] == "net.py:Net"
+
+
+def test_a_module_with_weights(context, capsys):
     from safetensors.torch import save_file
 
     first = {"first.weight": torch.randn(4, 2), "first.bias": torch.randn(4)}  # tied: stored once
@@ -74,6 +79,7 @@ def test_a_module_with_weights(context):
         outputs, predictor = predict("net.py:Net", context, model_arg=("width=4",), **source)
         np.testing.assert_allclose(outputs["value"], 2 * X @ weight.T + bias.numpy(), atol=1e-5)
     assert predictor.about["code"].startswith("net.py:Net")
+    assert "note:" not in capsys.readouterr().err
     layer = predictor.step_model().layers[0]
     assert layer.module.first.weight.cpu().equal(first["first.weight"])
     with raises(SecurityError, match="pickled"):

@@ -1,5 +1,9 @@
 """The progress engine advances transfers while its rank computes, and loses no error."""
 
+import threading
+from dataclasses import replace
+
+import numpy as np
 import pytest
 
 from mpidl.collectives import Group
@@ -10,6 +14,7 @@ from mpidl.sync.asynchronous.progress import ProgressEngine
 from mpidl.sync.asynchronous.tickets import MAX_PREFETCH, Tickets
 from tests.support.raising import raises
 from tests.support.thread_nodes import on_nodes
+from tests.support.turns import TICK
 
 
 @pytest.mark.parametrize("threads", [False, True])
@@ -81,3 +86,51 @@ def test_a_remote_rank_hides_the_latency_by_a_few_claims_in_advance():
         assert context.rank or 32 < tickets.taken() <= 31 + MAX_PREFETCH
 
     on_nodes((0, 1), run, latency=0.01)
+
+
+@pytest.mark.parametrize("ranks", [4, 5])
+def test_only_the_waiting_thread_polls_and_it_backs_off_on_a_crowded_node(ranks):
+    def run(context):
+        def has_waited():
+            times.append(job.now)
+            return len(times) == 8
+
+        def is_done():
+            pollers.append(threading.get_ident())
+            return False
+
+        job, times, pollers = context.comm.job, [], []
+        engine = ProgressEngine(replace(context, local_size=ranks), Group(context), overlap=True)
+        progress.drive_mpi = lambda: driven.append(1)  # `on_nodes` restores it
+        engine.open()
+        engine.start(iter([is_done]))
+        job.sleep(10 * progress.LONG_SLEEP)
+        assert 9 <= len(pollers) <= 12
+        pollers.clear()
+        engine.wait(has_waited)
+        assert pollers == [threading.get_ident()] * 7 and len(driven) == 7
+        job.sleep(2 * progress.LONG_SLEEP)
+        assert len(pollers) > 7
+        engine.close()
+        return np.diff(times)
+
+    driven = []
+    doubling = np.minimum(progress.LONG_SLEEP * 2 ** np.arange(7), progress.CROWDED_SLEEP)
+    (pauses,) = on_nodes((0,), run)
+    assert pauses == pytest.approx(doubling if ranks == 5 else TICK)  # on 2 simulated cores
+
+
+@pytest.mark.parametrize("late", [0, 3])
+def test_no_rank_ends_an_epoch_before_the_transfers_of_all_have_ended(late):
+    def run(context):
+        engine, job = ProgressEngine(context, Group(context), overlap=True), context.comm.job
+        engine.cleanups.append(lambda: cleaned.append(context.rank))
+        engine.open()
+        engine.start(iter([lambda: context.rank != late or job.now > 0.004]))
+        engine.finish()
+        assert job.now > 0.004 and not engine.is_open
+        engine.group.free()
+
+    cleaned = []
+    on_nodes((0,) * 5, run, latency=0)
+    assert sorted(cleaned) == [*range(5)]

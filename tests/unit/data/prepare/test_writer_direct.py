@@ -156,6 +156,16 @@ def test_small_commits_keep_the_journal_and_the_order():
     assert shards == [(1, False), (1, False), (2, False), (2, False), (4, True), (1, False)]
 
 
+@pytest.mark.parametrize("call", ["append", "append_parts"])
+def test_large_samples_with_a_held_field_of_several_stripes(call):
+    fields = {"u": U, "v": U[:, 0] + 1}
+    with ShardWriter(SET, direct=True) as writer, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(layout, "HELD_BYTES", 1 << 40)
+        for sample in [slice(None)] if call == "append" else range(len(U)):
+            getattr(writer, call)({name: array[sample] for name, array in fields.items()})
+    compare(fields)
+
+
 def test_mixed_calls_keep_their_order():
     with ShardWriter(SET, direct=True) as writer:
         for call, u in zip("apapa", U, strict=True):

@@ -123,6 +123,11 @@ def test_the_blocks_of_several_ranks_are_found_exactly(seed, tmp_path):
         ((40, 8), (0, 2), {"early": True}, True),
         ((40, 8), (0, 1), {"early": True}, False),  # an initial condition
         ((40,), (0, 9), {"early": True}, True),
+        ((40,), (8, 16), {"early": True}, True),
+        ((40,), (7, 16), {"early": True}, False),  # too few neighbors to rule out labels
+        ((40, 2), (36, 40), {}, True),
+        ((40, 8), (1, 40), {}, True),
+        ((2, 8), (1, 2), {"early": True, "compression": "gzip"}, True),
         ((1, 8), (0, 1), {"early": True}, True),
         ((1, 8), (0, 1), {}, False),
         ((5, 8), (0, 5), {"early": True}, True),

@@ -9,7 +9,9 @@ import time
 import venv
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +23,7 @@ from mpidl.data.staging.environment import PACK, stage_environment
 from mpidl.data.staging.store import Lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import MpidlError
+from mpidl.files import partial_path
 from tests.support.raising import raises
 
 
@@ -155,3 +158,59 @@ def test_compiled_modules_change_no_state(prefix: Path) -> None:
     assert environment.fingerprint(prefix) == before
     (site / "package-1.dist-info").mkdir()
     assert environment.fingerprint(prefix) != before
+
+
+def test_only_scripts_are_rewritten_also_after_a_killed_unpacking(prefix, tmp_path):
+    text = str(prefix).encode()
+    kept = {"binary": text + b"\0", "large": text.ljust(environment._SCRIPT + 1)}
+    for name, content in kept.items():
+        (prefix / "bin" / name).write_bytes(content)
+    (tmp_path / "outside").write_bytes(text)
+    (prefix / "bin/link").symlink_to(tmp_path / "outside")
+    (prefix / "bin/folder").mkdir()
+    (prefix / "packs").mkdir()  # only the name of the archives' folder
+    folder = Path(environment.pack(prefix, tmp_path / "packs").place)
+    (partial_path(copy := folder / "environment") / "half").mkdir(parents=True)
+    environment.unpack(folder, prefix)
+    assert (copy / "packs").exists() and not (copy / "half").exists()
+    for name, content in (kept | {"link": text}).items():
+        assert (copy / "bin" / name).read_bytes() == content
+
+
+def test_an_archive_stays_for_an_hour_after_its_last_use(prefix, tmp_path):
+    used = Path(environment.pack(prefix, tmp_path / "packs").place)
+    os.utime(used, (1, 1))
+    environment.pack(prefix, tmp_path / "packs")
+    (prefix / "bin/new").touch()
+    environment.pack(prefix, tmp_path / "packs")
+    assert used.exists()
+
+
+@pytest.mark.parametrize(
+    ("status", "message", "fails"),
+    [
+        (0, "a remark \\377", False),
+        (1, "a: file changed as we read it", False),
+        (1, "disk error", True),
+        (2, "a: file changed as we read it", True),
+    ],
+)
+def test_only_harmless_warnings_of_tar_are_ignored(prefix, monkeypatch, status, message, fails):
+    (tar := prefix / "bin/tar").write_text(
+        f'#!/bin/sh\n[ "$LC_ALL" = C ] && : >"$3"; printf "{message}" >&2; exit {status}'
+    )
+    tar.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tar.parent))
+    with raises(MpidlError, match=message) if fails else nullcontext():
+        environment.pack(prefix, prefix / "packs")
+    assert any((prefix / "packs").iterdir()) != fails
+
+
+def test_a_job_waits_as_long_as_the_archive_of_another_grows(tmp_path, monkeypatch):
+    def sleep(seconds):
+        clock.now += 100
+        (tmp_path / PACK).write_bytes(bytes(min(clock.now, 1500)))
+
+    clock = SimpleNamespace(now=1000, monotonic=lambda: clock.now, sleep=sleep)
+    monkeypatch.setattr(environment, "time", clock)
+    assert not environment._wait(tmp_path) and clock.now == 1700

@@ -1,6 +1,8 @@
 """Staging on several simulated nodes: each gets every byte, and the source is read only once."""
 
+import os
 import shutil
+from collections import Counter
 from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
@@ -8,10 +10,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.comm import mpi
 from mpidl.data.staging import broadcast, receiver
 from mpidl.data.staging.stage import distribute
 from mpidl.data.staging.store import Original, Store
 from mpidl.data.storage import staged_copy
+from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.staged_copy import CopiedFile, NodeCopy
 from mpidl.errors import DataError
@@ -57,6 +61,7 @@ def run_job(originals, seed=0, on_start=None, small_node=None):
     def verify(index, path):
         source = Path((path.parent / "name").read_text(), f"file-{index}")
         assert path.read_bytes() == source.read_bytes()
+        assert path.stat().st_mtime_ns == 10**18 + index  # an index compares it
         verified.append(path)
 
     verified = []
@@ -195,3 +200,56 @@ def test_a_node_takes_over_the_copy_of_a_job_that_has_ended_or_stalls(monkeypatc
     other.release()
     check_copies(stagings, originals)
     assert sum(staging.bytes_read for staging in stagings) == 2 * originals[0].size
+
+
+def test_a_job_waits_while_the_other_job_makes_progress_and_ends_without_it(monkeypatch):
+    def watch(staging, context):
+        for piece in range(6):
+            context.comm.job.sleep(1)
+            other.copy.present[piece] = 1
+
+    monkeypatch.setattr("mpidl.data.staging.stage._PATIENCE", 2)
+    originals = [write_original("a", [9000])]
+    other = Store(configure(1).folder).hold(originals[0])
+    stagings, _ = run_job(originals, on_start=watch)
+    other.release()
+    assert other.copy.count_arrived() == 6 and not stagings[1].bytes_read
+
+
+def test_a_staging_releases_all_that_it_holds(monkeypatch):
+    def record(name):
+        return lambda *arguments: calls.append(name)
+
+    calls = []
+    for name in "before_finalize", "stop_in_finalize":
+        monkeypatch.setattr(mpi, name, record(name))
+    for name in "pause", "resume":
+        monkeypatch.setattr(COLLECTOR, name, record(name))
+    stagings, _ = run_job([write_original("a", [3000])])
+    assert sorted(Counter(calls).values()) == [3] * 4
+    for staging in stagings:
+        staging.close()
+    paths = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
+    assert not [
+        p for p in paths if str(Path.cwd()) in p and p.endswith(("file-0", ".use", ".fill"))
+    ]
+
+
+@pytest.mark.parametrize(
+    ("where", "expected"), [("", "node n1"), ("a.h5", "node n1, a.h5"), ("node n2", "node n2")]
+)
+def test_a_failed_check_names_one_node_and_the_source_and_forgets_the_file(where, expected):
+    def verify(index, path):
+        checked.append(index)
+        if index:
+            raise DataError("bad", where=where, remedy="shard again")
+
+    checked = []
+    original = write_original("a", [PIECE, PIECE])
+    task = receiver.CopyTask(Store(configure(0).folder).hold(original), original, "n1", verify)
+    task.read(0, 2, np.empty(2 * PIECE, np.uint8))
+    task.start()
+    task.close()
+    assert checked == [0, 1] and [*task.copy.present] == [*task.copy.done] == [1, 0]
+    with raises(DataError, where=expected, remedy="shard again", match="bad .copied from"):
+        task.copy.raise_failure()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -179,3 +180,28 @@ def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with raises(DataError, match=os.strerror(errno.ENOTDIR), setting="stage.folder"):
         Store(str(tmp_path / "file"))
+
+
+@pytest.mark.parametrize("quota_gib", [0, 1])
+def test_a_copy_may_fill_the_disk_up_to_its_reserve(tmp_path, monkeypatch, quota_gib):
+    def measure(folder):
+        used = sum(512 * path.stat().st_blocks for path in folder.glob("*/**/*"))
+        return SimpleNamespace(total=100 * MIB, free=5 * MIB - used)
+
+    monkeypatch.setattr("shutil.disk_usage", measure)
+    store = Store(str(tmp_path / "new/folder"), quota_gib)
+    store.hold(original("a")).release()
+    with raises(DataError, match="quota_gib" if quota_gib else "the disk"):
+        store.hold(original("b", 3 * MIB + 1))
+    store.hold(original("b", 3 * MIB))
+    assert not list(store.folder.glob(f"{original('a').key}*"))
+    assert [path.stat().st_mode & 0o077 for path in (store.folder, store.folder / "lock")] == [0, 0]
+
+
+def test_only_an_empty_and_unused_copy_is_discarded(store):
+    first, second, begun = (store.hold(original(name)) for name in "aab")
+    begun.copy.present[0] = 1
+    for held, stays in (first, True), (second, False), (begun, True):
+        held.discard()
+        assert held.copy.folder.exists() == stays
+    assert original("a").key != original("a", 5).key

@@ -57,6 +57,11 @@ def test_the_state_dict_is_found_within_a_checkpoint(is_zip):
         {"ema": {"state_dict": other}, "model": state},
         {"generator": state, "optimizer": optimizer, "loss": torch.ones(())},
         {"trainer": {"model": state, "step": 1}},
+        {"trainer": {"net": state, "loss": torch.ones(())}, "hooks": {}},
+        {"a": {"b": {"c": state}}, "too": {"deep": {"to": {"count": other}}}},
+        {"state_dict": {"model": state, "step": 1}},
+        {"state_dict": state | {"count": 3}},
+        {"model": state | {"_extra_state": 3}, "net._extra_state": other},
     ):
         torch.save(content, "weights", _use_new_zipfile_serialization=is_zip)
         assert is_pickled("weights")
@@ -71,6 +76,7 @@ def test_ambiguous_files_and_objects_are_rejected():
         ({"model": state, "args": argparse.Namespace()}, "Namespace"),
         (torch.nn.ReLU(), "ReLU"),
         ([state], "list"),
+        ({"w": "text"}, "cannot load the pickled weights: .*str"),
     ):
         torch.save(content, "old.pth")
         with pytest.raises(ConfigError, match=cause):
@@ -90,6 +96,19 @@ def test_ambiguous_files_and_objects_are_rejected():
 )
 def test_no_more_prefixes_are_stripped_than_necessary(name, wanted):
     assert match_state_names([name], wanted) == {name: wanted[0]}
+
+
+@pytest.mark.core
+def test_a_prefix_is_stripped_only_from_all_names_and_never_merges_two():
+    for names in ["module.w", "head.b"], ["_orig_mod.w", "w"], []:
+        assert match_state_names(names, ["w", "b"]) == {name: name for name in names}
+
+
+@pytest.mark.core
+def test_safetensors_whose_length_looks_like_a_pickle():
+    for name, start in ("a.bin", b"{}"), ("a.safetensors", b" {}"):
+        Path(name).write_bytes(b"\x80\x02" + bytes(6) + start)
+        assert not is_pickled(name) and not is_pickled("missing.pt")
 
 
 @pytest.mark.core

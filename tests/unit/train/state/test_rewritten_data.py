@@ -7,7 +7,8 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import ShardWriter
-from mpidl.task.rounding import differs_only_by_rounding
+from mpidl.data.schema.field import Statistics
+from mpidl.task.rounding import differs_only_by_rounding, list_changed_fields
 from mpidl.task.spec import FieldSpec
 from tests.support.training.callbacks import assert_same_weights
 
@@ -71,3 +72,29 @@ def test_the_run_keeps_its_normalization(setting, tmp_path, monkeypatch, capsys)
     assert write(47) != before
     assert not train(setting)
     assert_same_weights("run", "whole")
+
+
+@pytest.mark.parametrize(
+    ("now", "has_changed"),
+    [
+        ((2.0, 3.0, (1.0, 3.0), (1.0, 4.0)), False),
+        ((2.0, 3.0, (1 + 2e-16, 3.0), (1.0, 4.0)), False),
+        ((2.0, 3.0, (3.0, 1.0), (1.0, 4.0)), True),
+        ((2.0, 3.0, (1.0, 3.0), (4.0, 1.0)), True),
+        ((2.0, 3.0, (1.0, 3.0, 2.0), (1.0, 4.0, 3.0)), True),
+        ((2.0, 3.0), False),
+        ((2.1, 3.0), True),
+        ((2.0, 3.1), True),
+    ],
+)
+def test_fields_are_compared_by_channel_if_both_have_channels(now, has_changed):
+    saved = dict.fromkeys("xy", Statistics.with_checksum(2.0, 3.0, (1.0, 3.0), (1.0, 4.0)))
+    assert list_changed_fields({"x": Statistics.with_checksum(*now)}, saved) == ["x"] * has_changed
+
+
+@pytest.mark.parametrize(
+    ("std", "data_std", "is_same"), [(1.0, 0.0, True), (1.0, 1e-9, False), (2.0, 1e-9, True)]
+)
+def test_an_unscaled_field_is_compared_at_the_scale_of_its_data(std, data_std, is_same):
+    fields = [FieldSpec("x", (2,), (0.0,), (std,), missing=(np.nan, x)) for x in (1e-10, 2e-10)]
+    assert differs_only_by_rounding(*fields, data_std) == is_same
