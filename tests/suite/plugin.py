@@ -76,10 +76,20 @@ class TierSelection:
     def __init__(self, config):
         self.config = config
         self.left_out = []
+        self.ignored_files = set()
+        self.is_only_core = runs_whole_core(config) and not config.option.all
+
+    def pytest_ignore_collect(self, collection_path, config):
+        is_candidate = self.is_only_core and collection_path.match("test_*.py")
+        if not is_candidate or tiers.may_have_core_tests(collection_path, config.rootpath):
+            return None
+        self.ignored_files.add(collection_path)
+        return True
 
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, config, items):
         tiers.assign_tiers(items)
+        tiers.check_core_files(items, config.rootpath)
         positions = {item: index for index, item in enumerate(items)}  # before any shuffling
         yield
         wanted = self.choose_tiers(items)
@@ -118,6 +128,12 @@ class TierSelection:
         return shlex.join([*words, "-m", tier])
 
     def pytest_terminal_summary(self, terminalreporter):
+        if self.ignored_files:
+            terminalreporter.line(
+                f"left out: {len(self.ignored_files)} file(s) and {len(self.left_out)} further "
+                "test(s) of later tiers; to run them: pytest -m ci, or make test-all"
+            )
+            return
         counts = Counter(item.stash[TIER] for item in self.left_out)
         for tier in filter(counts.get, TIERS):
             terminalreporter.line(

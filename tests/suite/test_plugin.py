@@ -138,6 +138,16 @@ def test_the_advised_commands_run_what_was_left_out(collect, arguments):
     assert names == collect(f"--all {arguments}")[0]
 
 
+def test_the_core_imports_no_file_of_later_tiers_and_misses_no_test(project):
+    later = "import missing\npytestmark = [\n    missing.mark.mpi,\n    missing.mark.slow,\n]"
+    hidden = "from pytest import mark as m\n@m.core\ndef test_c(): pass"
+    files = {"unit/test_a": "def test_a(): pass", "unit/test_b": later, "jobs/test_c": hidden}
+    project.makepyfile(**{f"tests/{name}": text for name, text in files.items()})
+    result = project.runpytest("--workers=1")
+    assert not result.ret and "left out: 2 file(s)" in str(result.stdout)
+    assert "test_c.py has tests of the core" in str(project.runpytest("tests/jobs").stderr)
+
+
 def test_the_slices_of_a_sample_have_each_of_its_tests_once(collect, project):
     project.makepyfile(**{"tests/jobs/test_c": MATRICES})
     slices = [collect(f"--all --sample=1 --slice={number}")[0] for number in range(SLICES)]

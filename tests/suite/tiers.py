@@ -15,6 +15,21 @@ TIERS = "core", "ci", "slow", "exhaustive"
 LATE_TIERS = TIERS[2:]
 CORE_FOLDERS = "tests/unit/", "tests/ranks/"
 TIER = pytest.StashKey[str]()
+LATER_FILE = re.compile(r"(?m)^pytestmark = (?:.|\n    )*mark\.(ci|slow|exhaustive)\b(?!\()")
+
+
+def may_have_core_tests(path, root):
+    """Judge a test file by its text, since importing it and its libraries takes much longer."""
+    text = path.read_text()
+    is_core_by_default = path.relative_to(root).as_posix().startswith(CORE_FOLDERS)
+    return "mark.core" in text or (is_core_by_default and not LATER_FILE.search(text))
+
+
+def check_core_files(items, root):
+    """Reject a test of the core that a run of the core would not collect."""
+    for path in {item.path for item in items if item.stash[TIER] == "core"}:
+        if not may_have_core_tests(path, root):
+            raise pytest.UsageError(f"{path} has tests of the core, so it must contain mark.core")
 
 
 def get_case(item):
