@@ -54,8 +54,8 @@ def choose_by_axis_names(
     if not (has_new_layout or has_new_task):
         return tree
     config = build(tree)
-    if is_code(config.model.name) and not _accepts_data(config, facts):
-        if _accepts_data(build(earlier), facts):
+    if is_code(config.model.name) and not accepts_data(config, facts):
+        if accepts_data(build(earlier), facts):
             logger.info(
                 "the module does not accept the layout of the axis names, so it is not used"
             )
@@ -65,7 +65,7 @@ def choose_by_axis_names(
     return tree
 
 
-def _accepts_data(config: Config, facts: Facts) -> bool:
+def accepts_data(config: Config, facts: Facts) -> bool:
     """Return whether the model passes its dry run, and its outputs have the targets' shape."""
     with suppress(MpidlError), route_messages(None):
         rebuild_for_data(config, choose_task(facts.manifest, config), NumpyOps())

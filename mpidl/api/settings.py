@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import shlex
 from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -13,14 +14,15 @@ from typing import Any, Literal, TypedDict
 import numpy as np
 from msgspec.structs import asdict
 
-from mpidl.api.choices import choose_by_axis_names
+from mpidl.api.choices import accepts_data, choose_by_axis_names
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, build_config
-from mpidl.config.defaults import asks_for_all_space, read_release
+from mpidl.config.defaults import asks_for_all_space, has_default, read_release
 from mpidl.config.inputs import EXPANDED, WRITER
 from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
+from mpidl.config.suggest.refine import are_small_tensors
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, nearest
 from mpidl.files.paths import expand_settings
@@ -270,9 +272,28 @@ def choose_settings(
 
 def _complete(given: Tree, model: str, facts: Facts) -> Tree:
     """Return the given settings, with the suggestions for those that are missing."""
+    weights = str(given.get("model", {}).get("weights", ""))
+    if weights and not weights.endswith(".h5"):  # pretrained weights have the model's usual sizes
+        return _add_suggestions(given, model, facts, is_sized=False)
+    if has_default(given.get("defaults"), "sized_models"):
+        has_options = given.get("model", {}).keys() - {"weights"}
+        if are_small_tensors(facts) and not has_options:
+            model = "mlp"
+        return _add_suggestions(given, model, facts, is_sized=True)
+    tree = _add_suggestions(given, model, facts, is_sized=False)
+    if model in ("fno", "unet", "vit"):  # their usual sizes fail on small or uneven grids
+        sized = _add_suggestions(given, model, facts, is_sized=True)
+        with suppress(ConfigError):  # the run reports invalid settings
+            fails = sized != tree and not accepts_data(build(tree), facts)
+            if fails and accepts_data(build(sized), facts):
+                return sized
+    return tree
+
+
+def _add_suggestions(given: Tree, model: str, facts: Facts, *, is_sized: bool) -> Tree:
     tree: Tree = {
         block.name: {entry.key: entry.value for entry in block.settings if entry.active}
-        for block in suggest(facts, "", model).blocks
+        for block in suggest(facts, "", model, is_sized=is_sized).blocks
         if block.name not in LEFT_OUT
     }
     tree["optim"] = {} if _has_optimizers(given) else tree["optim"]

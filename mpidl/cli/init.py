@@ -21,7 +21,7 @@ from mpidl.comm import launcher
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, refuse_existing, write_file
-from mpidl.log import logger, route_notes
+from mpidl.log import WarningText, logger, route_notes
 from mpidl.options import OneOf
 from mpidl.task import AUTO, TASKS
 from mpidl.usercode.code import is_code
@@ -30,6 +30,11 @@ if TYPE_CHECKING:
     from mpidl.config import Config
     from mpidl.config.suggest import Block, Facts, Suggestion
     from mpidl.data.storage.mixture import Mixture
+
+ONE_GRID = (
+    "interpolate or crop (--isel) the fields to one grid, or write a model (docs/guide/model.md); "
+    "if they already share a grid, name their axes with --axes"
+)
 
 
 class InitCommand(Command, frozen=True):
@@ -274,7 +279,7 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
 
     takes = MODELS[args.model].samples if args.model else "any"
     facts = refine.refine_layout(_collect_facts(args), takes)
-    if takes == "any" and refine.is_layout_guessed(facts):
+    if takes == "any" and refine.is_layout_guessed(facts) and not refine.are_small_tensors(facts):
         kind, other = ("series", "cnn") if facts.layout == "series" else ("gray images", "cnn1d")
         notes.append(
             f"samples of shape {facts.shape[:2]} are taken for {kind}; if they are not, add "
@@ -283,8 +288,13 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
     for name, field in facts.features.items():
         if facts.layout == "series" and not facts.follows_names and may_have_channels_first(field):
             notes.append(describe_series_order(name, field, is_module=False))
+    if problem := refine.describe_other_grid(facts):
+        if args.model in ("fno", "unet"):
+            raise ConfigError(problem, option="--model", remedy=ONE_GRID)
+        bottleneck = "so all outputs pass through a narrow dense layer"
+        notes.append(WarningText(f"{problem}, {bottleneck}\n  what to do: {ONE_GRID}"))
     model = args.model or refine.refine_model(facts)
-    suggestion = suggest(facts, run_name(args.data[0], args.out), model)
+    suggestion = suggest(facts, run_name(args.data[0], args.out), model, is_sized=True)
     tree = tomllib.loads(write_toml((NEWEST_DEFAULTS, *suggestion.blocks), ()))
     with route_notes(lambda text: None), _open_training(facts) as training:  # `check` has the notes
         config = build_config(tree, str(args.out), note=lambda text: None)

@@ -90,6 +90,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         test: The same comparison on the test set, if the run has one besides this split.
         leaks: None if the data were not searched.
         ignores_rounding: Whether errors within float32's rounding count as equal.
+        limits: See `FittedBaselines`.
     """
 
     split: str = ""
@@ -106,6 +107,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     test: BaselineComparison | None = None
     leaks: list[Leak] | None = None
     ignores_rounding: bool = False
+    limits: tuple[str, ...] = ()
 
     def __deepcopy__(self, memo: dict[int, object]) -> _PlainComparison:
         # `dataclasses.asdict` copies the fields of a `RunResult`, and programs pass them to `json`.
@@ -134,7 +136,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     @property
     def final(self) -> BaselineComparison:
         """The comparison that gives the verdict: on the test set, if there is one."""
-        return (self.test or self).whole
+        return replace((self.test or self).whole, limits=self.limits)
 
     @property
     def compared(self) -> list[Quantity]:
@@ -246,6 +248,16 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         return is_far_behind and self.verdict == "undecided"
 
     @property
+    def needs_warning(self) -> bool:
+        """Whether the model is poor, by more than rounding or a few misclassified samples."""
+        if self.has_failed or not self.is_poor:
+            return self.has_failed
+        best = self.ranked[0]
+        if self.is_sampled:
+            return self.error(self.model) > self.error(best.metrics) + OPEN_GAIN
+        return self.judge(best) == "undecided"
+
+    @property
     def groups(self) -> int:
         """The number of groups that the intervals rest on; 0 if they rest on single samples."""
         return max((each.interval.groups for each in self.baselines if each.interval), default=0)
@@ -253,9 +265,14 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     @property
     def is_linear_path(self) -> bool:
         """Whether the verdict is that the model of step 0 ties its linear path."""
-        if self.step or not self.baselines:
+        if self.step or all(each.name != START for each in self.baselines):
             return False
-        return self.verdict == "ties" and self.rival.name == START
+        return self.verdict == "ties" and self.rival.name in LEARNED
+
+    @property
+    def lacks_linear_model(self) -> bool:
+        """Whether all baselines are naive ones."""
+        return all(each.name not in LEARNED for each in self.baselines)
 
     @property
     def at_chance(self) -> list[str]:
@@ -309,7 +326,10 @@ class BaselineComparison(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Return the verdict, and its numbers in a second line."""
-        return f"{self._state_verdict()}\n  {self._list_numbers()}"
+        verdict = self._state_verdict()
+        if self.lacks_linear_model:
+            verdict += "; no linear model was fitted"
+        return f"{verdict}\n  {'; '.join([self._list_numbers(), *self.limits])}"
 
     def _state_verdict(self) -> str:
         """Return one short sentence, such as "the model beats the best baseline, persistence"."""
@@ -321,22 +341,42 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         if self.verdict == "undecided":
             count, unit = (self.groups, "group") if self.groups else (self.samples, "sample")
             units = f"1 {unit} is" if count == 1 else f"{count:,} {unit}s are"
+            if self.needs_warning:
+                return f"the model is far behind {rival.title}, although {units} too few to be sure"
             return f"{units} too few to tell the model from {rival.title}"
         verb = {"beats": "beats", "ties": "only ties", "loses": "loses to"}[self.verdict]
+        if self.lacks_linear_model:
+            return f"the model {verb} {rival.title}"
         role = "the best baseline" if rival == self.ranked[0] else "a baseline"
         return f"the model {verb} {role}, {rival.title}"
 
     def _list_numbers(self) -> str:
+        naive = [each for each in self.baselines if each.name not in LEARNED]
+        if naive and (self.is_linear_path or self._is_own_rival):
+            others = replace(self, baselines=naive)
+            return f"compared with {others.rival.title}: {others._list_numbers()}"
         text = self._describe_scores().lstrip()
-        is_itself = (self.rival.name == START and not self.step) or self._list_rounded(self.rival)
         interval = self.rival.interval
-        if interval and -math.inf < interval.low < interval.high and not is_itself:
+        if (
+            interval
+            and -math.inf < interval.low < interval.high
+            and not self._list_rounded(self.rival)
+        ):
             limits = f"{interval.low:.3g} to {interval.high:.3g}"
             over = f" over {interval.groups:,} groups" if interval.groups else ""
             text += f"; 95 % interval of the difference in {interval.error}{over}: {limits}"
+        if not any(each.interval for each in self.baselines):
+            text += "; no confidence interval could be computed"
         if self.at_chance:
             text += f"; no better than the mean for {_list_some(self.at_chance)}"
         return text
+
+    @property
+    def _is_own_rival(self) -> bool:
+        """Whether the model is its linear path, and `rival` is the same fit."""
+        if self.step or self.rival.name not in LEARNED:
+            return False
+        return math.isclose(self.error(self.model), self.error(self.rival.metrics), rel_tol=MARGIN)
 
     def _describe_scores(self) -> str:
         rival, text = self.rival, self.split
@@ -408,7 +448,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             lines.append(f"{'test ' if self.test else ''}rmse by target: {_list_some(errors)}")
         if final.baselines:
             label = "baseline" if final.verdict == "beats" else "note"
-            lines.append(f"{'warning' if final.has_failed else label}: {final.describe()}")
+            lines.append(f"{'warning' if final.needs_warning else label}: {final.describe()}")
             if remedy := final.advise(causes):
                 lines[-1] += f"\n  what to do: {remedy}"
         for leak in self.leaks or ():

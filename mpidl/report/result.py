@@ -28,7 +28,7 @@ def describe_result(facts: RunFacts) -> str:
     if final.baselines:
         style = "good" if final.verdict == "beats" and not leaks else "wait"
         verdict, _, numbers = final.describe().partition("\n")
-        text = _highlight(verdict, "bad" if final.has_failed else style)
+        text = _highlight(verdict, "bad" if final.needs_warning else style)
         text += f"<p><small>{escape(numbers.strip())}</small></p>"
     text += "".join(_highlight(leak.what, "bad") for leak in leaks)
     if comparison.model:

@@ -278,6 +278,7 @@ class OutcomeObserver(Observer):
                     reason=reason,
                     source=self._identify(reason) if fitted else "",
                     test=test,
+                    limits=fitted.limits if fitted else (),
                     leaks=[] if reason else self._list_leaks(),
                 )
         return context.bcast_object(comparison, BaselineComparison)
@@ -323,7 +324,12 @@ class OutcomeObserver(Observer):
         fitted = FittedBaselines()
         if not reason:
             use_groups = bool(self._config.data.use_groups)
-            fitted = fit_baselines(self._parts.task, self._parts.data.train, use_groups=use_groups)
+            fitted = fit_baselines(
+                self._parts.task,
+                self._parts.data.train,
+                use_groups=use_groups,
+                defaults=self._config.defaults,
+            )
             if self._metric == "mae" and isinstance(self._parts.task, Regression):
                 median = fit_median(self._parts.task, self._parts.data.train)
                 fitted = msgspec.structs.replace(fitted, median=median)

@@ -1,7 +1,7 @@
 """Suggests a configuration for a dataset, with the reason for each setting.
 
 The rules are pure functions of `Facts`; `mpidl init` collects those and writes the result.
-`mpidl.fit` trains with the result of `suggest`, which is therefore frozen at the choices of 0.7.0
+`mpidl.fit` trains with the result of `suggest`, which by default is frozen at the choices of 0.7.0
 (tests/promise/test_fit_choices.py). Better advice for `mpidl init` goes on top of that result.
 """
 
@@ -115,17 +115,18 @@ class Suggestion:
     model: str
 
 
-def suggest(facts: Facts, name: str, model: str = "") -> Suggestion:
+def suggest(facts: Facts, name: str, model: str = "", *, is_sized: bool = False) -> Suggestion:
     """Suggest all sections of a configuration for a dataset.
 
     Args:
         name: Name of the run.
         model: Name of the requested model; "" chooses a model from the data.
+        is_sized: See `suggest_model`.
 
     Raises:
         ConfigError: There are fewer samples than ranks.
     """
-    chosen = suggest_model(facts, model)
+    chosen = suggest_model(facts, model, is_sized=is_sized)
     kind = chosen.value("name")
     train, plan = suggest_training(facts, kind, name)
     optim = suggest_optimizer(facts, chosen, plan, train.value("epochs"))

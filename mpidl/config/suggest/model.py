@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from mpidl.config.suggest.facts import FEWEST, Block, Facts, Setting
+from mpidl.config.suggest.facts import FEWEST, Block, Facts, Setting, power_below
 from mpidl.errors import ConfigError
 
 LARGE = 65_536  # numbers in a sample: wide dense layers on them would be too large
@@ -12,8 +12,12 @@ SMOOTH = 16  # points of an axis, from which Fourier modes describe a field well
 SAMPLES_A_MODE = 16
 
 
-def suggest_model(facts: Facts, wanted: str = "") -> Block:
-    """Return [model], for the model `wanted` if that is given."""
+def suggest_model(facts: Facts, wanted: str = "", *, is_sized: bool = False) -> Block:
+    """Return [model], for the model `wanted` if that is given.
+
+    Args:
+        is_sized: Size that model for the data even if another model suits them better.
+    """
     if wanted == "mlp":
         return Block("model", _mlp(facts))
     if wanted == "cnn1d" and facts.kind == "series":
@@ -25,8 +29,27 @@ def suggest_model(facts: Facts, wanted: str = "") -> Block:
             raise
         block = Block("model", ())
     if wanted not in ("", block.value("name")):
-        return Block("model", (Setting("name", wanted, "as requested"),))
+        sizes = _size_requested(facts, wanted)[1:] if is_sized else ()
+        return Block("model", (Setting("name", wanted, "as requested"), *sizes))
     return block
+
+
+def _size_requested(facts: Facts, name: str) -> tuple[Setting, ...]:
+    """Return the name and the sizes of a model; nothing if it has no rule for such samples."""
+    rules = {
+        ("cnn", "image"): _cnn,
+        ("resnet", "image"): _resnet,
+        ("unet", "image"): _unet,
+        ("vit", "image"): _vit,
+        ("lstm", "series"): _lstm,
+    }
+    if rule := rules.get((name, facts.kind)):
+        return rule(facts)
+    if name == "fno" and facts.has_field_targets:
+        return _stencils(facts) if facts.kind == "other" else _fno(facts, "")
+    if name == "gpt_moe" and facts.kind == "tokens":
+        return tuple(setting for setting in _gpt(facts) if setting.key != "dropout")
+    return ()
 
 
 def _suited(facts: Facts) -> Block:
@@ -117,16 +140,35 @@ def _image_model(facts: Facts) -> tuple[Setting, ...]:
     if side < 4:
         return _mlp(facts)
     if facts.shape[2] >= 3 and side >= 32 and n >= (20_000 if side <= 96 else 5_000):
-        many = n >= 100_000
-        return (
-            Setting("name", "resnet", f"{n:,} color images {facts.shape}: enough for a deep net"),
-            Setting("depth", 18 if many else 10, "deeper networks need more than 100,000 images"),
-            Setting(
-                "width",
-                64 if many else 32,
-                "base channels: 32 needs a quarter of the compute of the usual 64",
-            ),
-        )
+        return _resnet(facts)
+    return _cnn(facts)
+
+
+def _resnet(facts: Facts) -> tuple[Setting, ...]:
+    n = facts.samples
+    many = n >= 100_000
+    why = "base channels: 32 needs a quarter of the compute of the usual 64"
+    return (
+        Setting("name", "resnet", f"{n:,} color images {facts.shape}: enough for a deep net"),
+        Setting("depth", 18 if many else 10, "deeper networks need more than 100,000 images"),
+        Setting("width", 64 if many else 32, why),
+    )
+
+
+def _vit(facts: Facts) -> tuple[Setting, ...]:
+    patch = min(16, power_below(min(facts.shape[:2]) / 4))
+    width, depth = (64, 4) if facts.samples < 100_000 else (384, 12)
+    return (
+        Setting("name", "vit", ""),
+        Setting("patch", patch, "pixels of a patch along each axis; a remainder is ignored"),
+        Setting("width", width, f"{facts.samples:,} images to learn from"),
+        Setting("depth", depth, "grows with the width"),
+        Setting("heads", width // 32, "32 channels per head"),
+    )
+
+
+def _cnn(facts: Facts) -> tuple[Setting, ...]:
+    side, n = min(facts.shape[:2]), facts.samples
     base = 16 if n < 5_000 else 32
     levels = min(5, max(1, round(math.log2(side / 7))))
     channels = [min(base << level, 256) for level in range(levels)]
@@ -147,6 +189,11 @@ def _series_model(facts: Facts) -> tuple[Setting, ...]:
     operator = facts.task == "regression" and steps >= SMOOTH and not facts.lead
     if facts.has_field_targets and (operator or facts.is_rollout):
         return _fno(facts, f"a value at each of {steps} points from {channels} channel(s)")
+    return _lstm(facts)
+
+
+def _lstm(facts: Facts) -> tuple[Setting, ...]:
+    steps, channels = facts.shape
     why = f"samples are series: {steps} steps of {channels} channel(s)"
     if facts.lead:
         why = f"the label is the input {facts.lead} step(s) later: an LSTM is causal"
@@ -184,6 +231,11 @@ def _field_model(facts: Facts) -> tuple[Setting, ...]:
     if levels < 3 and side >= SMOOTH:
         what = f"{facts.shape[0]} x {facts.shape[1]} cannot be halved twice, as a U-Net needs it"
         return _fno(facts, what)
+    return _unet(facts)
+
+
+def _unet(facts: Facts) -> tuple[Setting, ...]:
+    levels = unet_levels(*facts.shape[:2])
     base = 16 if facts.samples < 5_000 else 32
     return (
         Setting("name", "unet", f"an output for every pixel of {facts.shape[:2]}"),

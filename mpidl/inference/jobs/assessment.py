@@ -128,7 +128,11 @@ class Assessment:
         config = predictor.config
         ignores_rounding = ties_within_rounding(config.defaults, config.train.precision)
         return msgspec.structs.replace(
-            comparison, step=predictor.meta.step, leaks=leaks, ignores_rounding=ignores_rounding
+            comparison,
+            step=predictor.meta.step,
+            leaks=leaks,
+            ignores_rounding=ignores_rounding,
+            limits=self._stored.limits,
         )
 
     def draw(self, result: Evaluation, comparison: BaselineComparison) -> Pictures:

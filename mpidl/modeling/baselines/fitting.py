@@ -13,14 +13,20 @@ from numpy.typing import NDArray
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Arrays
-from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.ranges import Indices, Ranges, list_indices
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.modeling.baselines.groups import read_sample_groups
+from mpidl.modeling.baselines.linear_limits import (
+    MAX_LINEAR_INPUTS,
+    MAX_LINEAR_OUTPUTS,
+    find_dense_obstacle,
+    has_common_grid,
+    list_fit_limits,
+)
 from mpidl.modeling.baselines.logistic import fit_linear_classifier
-from mpidl.modeling.baselines.ridge import LinearModel, fit_ridge, group_by_mask
+from mpidl.modeling.baselines.ridge import LinearModel, Matrix, fit_ridge, group_by_mask
 from mpidl.modeling.baselines.timeline import (
     SeasonalMeans,
     count_steps_ahead,
@@ -28,7 +34,6 @@ from mpidl.modeling.baselines.timeline import (
     read_label_times,
 )
 from mpidl.modeling.fields.survey import read_survey
-from mpidl.nn.losses.base import squeeze
 from mpidl.task import Task
 from mpidl.task.blocks import split_batch
 from mpidl.task.classification import Classification, ClassTask, Multilabel
@@ -37,8 +42,6 @@ from mpidl.task.rollout import Rollout
 
 MAX_VALUES = 1 << 22  # of all samples together, unless that leaves fewer than `MIN_FRAMES`
 MIN_FRAMES = 16  # samples, or frames of trajectories
-MAX_LINEAR_INPUTS = 1024
-MAX_LINEAR_OUTPUTS = 128  # also the limit on the input channels of fields
 MIN_POINT_STRIDE = 7  # between the points of fields that the linear model is fitted on
 
 
@@ -51,6 +54,7 @@ class FittedBaselines(msgspec.Struct, frozen=True):
         is_pointwise: Whether `linear` maps the channels of each point of a field.
         season: None unless the samples are forecasts with dates, which cover a whole cycle.
         median: The median target of each channel, if the absolute error decides.
+        limits: How the bounds on time and memory have weakened the baselines, for the verdict.
     """
 
     constant: np.ndarray | None = None
@@ -58,6 +62,7 @@ class FittedBaselines(msgspec.Struct, frozen=True):
     is_pointwise: bool = False
     season: SeasonalMeans | None = None
     median: np.ndarray | None = None
+    limits: tuple[str, ...] = ()
 
 
 def has_baselines(task: Task) -> bool:
@@ -67,17 +72,23 @@ def has_baselines(task: Task) -> bool:
 
 
 def fit_baselines(
-    task: Task, training: Reader | Mixture, *, use_groups: bool = False
+    task: Task, training: Reader | Mixture, *, use_groups: bool = False, defaults: str | None = None
 ) -> FittedBaselines:
     """Fit the baselines of a task. Not collective, and independent of the number of ranks."""
-    is_linear = not task.spec.tiles and _suits_linear_model(task, training.manifest)
-    is_pointwise = not is_linear and has_common_grid(task)
+    obstacle = find_dense_obstacle(task, training.manifest, defaults)
+    is_linear = not obstacle
+    is_pointwise = not is_linear and has_common_grid(task, defaults)
+    points = math.prod(task.input_shape[:-1]) if is_pointwise else 1
+    limits = []
     names = task.spec.field_names
     if not (is_linear or is_pointwise) and task.spec.target.fields:
         names = [field.name for field in task.spec.target.fields]
     mean = _MeanTarget(task)
     rows = []
     origins = _find_dates(task, training)
+    if origins is not None and math.prod(task.spec.target.shape) * MIN_FRAMES > MAX_VALUES:
+        limits.append(f"a seasonal mean requires at most {MAX_VALUES // MIN_FRAMES:,} outputs")
+        origins = None
     dated = []
     samples = []  # of each row
     for pieces, arrays in read_training_sample(task, training, names):
@@ -91,7 +102,6 @@ def fit_baselines(
             samples.append(list_indices(pieces))
         elif is_pointwise:
             rows.append(_thin_out(task, list_points(task, arrays), targets))
-            points = math.prod(task.input_shape[:-1])
             samples.append(list_row_samples(pieces, points, _choose_point_stride(task)))
     constant = mean.finish()
     stored = {training.manifest.fields[name].dtype for name in names}
@@ -102,23 +112,32 @@ def fit_baselines(
         seconds, values = (np.concatenate(parts) for parts in zip(*dated, strict=True))
         if np.isfinite(seconds).all():
             season = fit_season(seconds, origins.calendar, values)
-    if not rows:
-        return FittedBaselines(constant, season=season)
-    x, y = (np.concatenate(parts) for parts in zip(*rows, strict=True))
-    # Targets with different gaps need a decomposition each.
-    if len(group_by_mask(y)) * x.shape[1] > MAX_LINEAR_INPUTS:
-        return FittedBaselines(constant, season=season)
-    groups = read_sample_groups(training, np.concatenate(samples)) if use_groups else None
+    model = None
+    if rows:
+        x, y = (np.concatenate(parts) for parts in zip(*rows, strict=True))
+        obstacle = "fewer different gaps in the targets"  # each needs its own decomposition
+        if len(group_by_mask(y)) * x.shape[1] <= MAX_LINEAR_INPUTS:
+            groups = read_sample_groups(training, np.concatenate(samples)) if use_groups else None
+            model = _fit_linear(task, x, y, groups)
+            limits += list_fit_limits("the linear model", task, x, y, points * len(training))
+    if model is None:
+        limits.append(f"a linear baseline requires {obstacle}")
+        return FittedBaselines(constant, season=season, limits=tuple(limits))
+    if is_pointwise:
+        limits.append("the linear model is pointwise")
+    return FittedBaselines(constant, model, is_pointwise, season, limits=tuple(limits))
+
+
+def _fit_linear(task: Task, x: Matrix, y: Matrix, groups: Indices | None) -> LinearModel:
+    """Fit the linear baseline. May overwrite `x`."""
     if isinstance(task, Regression):
-        model = fit_ridge(x, y, shares_penalty=False, groups=groups)
-    else:
-        scale = np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), 1.0)
-        x /= scale
-        scaled = fit_linear_classifier(
-            x, y, is_multilabel=isinstance(task, Multilabel), is_quick=True, groups=groups
-        )
-        model = LinearModel(scaled.center * scale, scaled.weights / scale[:, None], scaled.bias)
-    return FittedBaselines(constant, model, is_pointwise, season)
+        return fit_ridge(x, y, shares_penalty=False, groups=groups)
+    scale = np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), 1.0)
+    x /= scale
+    scaled = fit_linear_classifier(
+        x, y, is_multilabel=isinstance(task, Multilabel), is_quick=True, groups=groups
+    )
+    return LinearModel(scaled.center * scale, scaled.weights / scale[:, None], scaled.bias)
 
 
 def fit_median(task: Regression, training: Reader | Mixture) -> NDArray[np.float64]:
@@ -135,25 +154,13 @@ def fit_median(task: Regression, training: Reader | Mixture) -> NDArray[np.float
 
 
 def _find_dates(task: Task, training: Reader | Mixture) -> SampleOrigins | None:
-    """Return the origins of forecasts that have dates, if enough of their targets fit in memory."""
+    """Return the origins of forecasts that have dates."""
     if not (isinstance(task, Regression | Classification) and isinstance(training, Reader)):
         return None
-    if not count_steps_ahead(task) or math.prod(task.spec.target.shape) * MIN_FRAMES > MAX_VALUES:
+    if not count_steps_ahead(task):
         return None
     origins = find_origins(training)
     return origins if origins and origins.times and origins.calendar else None
-
-
-def has_common_grid(task: Task) -> bool:
-    """Return whether a regression has few inputs and targets at each point of one grid."""
-    if not isinstance(task, Regression) or task.spec.apart or len(task.input_shape) < 3:
-        return False
-    return is_on_input_grid(task) and max(task.input_shape[-1], task.channels) <= MAX_LINEAR_OUTPUTS
-
-
-def is_on_input_grid(task: Regression) -> bool:
-    """Return whether the targets differ from the inputs only in their channels."""
-    return squeeze((*task.input_shape[:-1], task.channels)) == squeeze(task.shape)
 
 
 def list_points(task: Task, arrays: Arrays) -> NDArray[Any]:
@@ -170,7 +177,10 @@ def list_row_samples(pieces: Ranges, rows_per_sample: int, stride: int) -> Indic
 
 
 def _choose_point_stride(task: Task) -> int:
-    excess = -(-MIN_FRAMES * math.prod(task.input_shape) // MAX_VALUES)
+    values = math.prod(task.input_shape)
+    if task.output_sizes[0] > MAX_LINEAR_OUTPUTS:
+        values = max(values, math.prod(task.spec.target.shape))
+    excess = -(-MIN_FRAMES * values // MAX_VALUES)
     return (MIN_POINT_STRIDE + 1) * excess - 1  # odd, unlike most widths of grids
 
 
@@ -184,19 +194,6 @@ def flatten_features(task: Task, arrays: Arrays) -> NDArray[np.float64]:
     """Return all input values of each sample as one row."""
     parts = [task.spec.fill_gaps(field, arrays) for field in task.spec.features]
     return np.concatenate([part.reshape(len(part), -1) for part in parts], 1, dtype=np.float64)
-
-
-def _suits_linear_model(task: Task, manifest: Manifest) -> bool:
-    """Return whether the inputs are vectors or windows of vectors, and few enough."""
-    if not isinstance(task, Regression | Classification | Multilabel):
-        return False
-    for field in task.spec.features:
-        is_image = len(field.shape) == 2 and manifest.fields[field.name].dtype == "uint8"
-        if is_image or field.is_integer or sum(size > 1 for size in field.shape) > 2:
-            return False
-    inputs = sum(math.prod(field.shape) for field in task.spec.features)
-    outputs = task.spec.target.classes or math.prod(task.spec.target.shape)
-    return inputs <= MAX_LINEAR_INPUTS and outputs <= MAX_LINEAR_OUTPUTS
 
 
 def read_training_sample(

@@ -93,7 +93,7 @@ def fit_linear_classifier(
     factors = LOGIT_FACTORS[::4] if is_quick else LOGIT_FACTORS
     loss, factor = min((cross_entropy(factor * held_out), factor) for factor in factors)
     scaled = LinearModel(ridge.center, factor * ridge.weights, factor * ridge.bias)
-    if x.size * signs.shape[1] > MAX_PRODUCTS:
+    if not can_afford_logistic(x, signs):
         return scaled
     fit = partial(fit_logistic, x, signs, is_multilabel=is_multilabel, is_quick=is_quick)
     if groups is not None and (folds := list_folds(groups, FOLDS)):
@@ -104,6 +104,11 @@ def fit_linear_classifier(
         return fit(penalty=penalty) if logistic_loss < CLEAR_GAIN * loss else scaled
     logistic = fit()
     return logistic if cross_entropy(logistic.predict(x)) < loss else scaled
+
+
+def can_afford_logistic(x: Matrix, signs: Matrix) -> bool:
+    """Return whether `fit_linear_classifier` tries logistic regression on data of this size."""
+    return bool(x.size * signs.shape[1] <= MAX_PRODUCTS)
 
 
 def _sum_cross_entropy(logits: Matrix, signs: Matrix, is_multilabel: bool) -> float:

@@ -10,7 +10,6 @@ from mpidl.log import logger, route_messages
 from mpidl.modeling.inputs import choose_task, read_learned_spec
 from mpidl.modeling.transforms.advice import count_ramps
 from mpidl.modeling.transforms.fit import (
-    FLAG_MISSING,
     RAMPS,
     find_run_obstacle,
     read_teacher_spec,
@@ -33,7 +32,7 @@ def choose_transforms(config: Config, manifest: Manifest, *, has_step: bool) -> 
     wanted, reason = _choose_wanted(config, task, manifest)
     reasons = {name: reason for name in automatic if name not in wanted}
     for name, value in wanted.items():
-        if obstacle := find_run_obstacle(name, config, task, manifest.fields):
+        if obstacle := find_run_obstacle(name, config, task, manifest):
             reasons[name] = f"it requires {obstacle}"
         elif conflict := RunFeatures(settle_transforms(config, {name: value})).name_conflict():
             reasons[name] = f"it conflicts with {conflict}"
@@ -56,9 +55,8 @@ def _choose_wanted(config: Config, task: Task, manifest: Manifest) -> tuple[dict
     if is_code(config.model.name):
         return {}, OWN_MODEL
     wanted = dict.fromkeys(config.automatic_transforms, 1)
-    if RAMPS in wanted and not find_run_obstacle(RAMPS, config, task, manifest.fields):
-        has_flags = not find_run_obstacle(FLAG_MISSING, config, task, manifest.fields)
-        wanted[RAMPS] = count_ramps(task, manifest.samples, has_flags=has_flags)
+    if RAMPS in wanted and not find_run_obstacle(RAMPS, config, task, manifest):
+        wanted[RAMPS] = count_ramps(config, task, manifest)
         if not wanted[RAMPS]:
             del wanted[RAMPS]
     return wanted, "the table has too few rows or too many columns"

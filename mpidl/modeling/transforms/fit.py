@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -11,8 +11,10 @@ from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
 from mpidl.config import Config
+from mpidl.config.defaults import has_default
 from mpidl.config.features import RunFeatures
-from mpidl.data.schema.field import Arrays, Field, is_cut
+from mpidl.data.schema.field import Arrays, is_cut
+from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
@@ -20,6 +22,12 @@ from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.modeling.baselines.fitting import list_row_samples, read_training_sample
 from mpidl.modeling.baselines.groups import read_sample_groups
+from mpidl.modeling.baselines.linear_limits import (
+    MAX_LINEAR_OUTPUTS,
+    WIDE,
+    find_dense_obstacle,
+    list_fit_limits,
+)
 from mpidl.modeling.baselines.ridge import Matrix
 from mpidl.modeling.inputs import read_checkpoint_spec, read_learned_spec
 from mpidl.modeling.transforms.skip import (
@@ -33,7 +41,7 @@ from mpidl.modeling.transforms.skip import (
 )
 from mpidl.modeling.transforms.table import fit_table
 from mpidl.task import InputSpec, Task
-from mpidl.task.transforms import InputTransforms
+from mpidl.task.transforms import InputTransforms, SkipSpec
 
 FORWARD_FILL = "data.forward_fill"
 FLAG_MISSING = "data.flag_missing"
@@ -45,15 +53,16 @@ MAX_ROW_VALUES = 1 << 22
 THINNING = 3  # odd, because most grids have an even width
 
 
-def find_transform_obstacle(setting: str, task: Task, fields: Mapping[str, Field]) -> str:
+def _find_task_obstacle(setting: str, task: Task, manifest: Manifest, defaults: str | None) -> str:
     """Return what a setting requires and the task lacks, or ""."""
     features = task.spec.features
+    fields = manifest.fields
     if task.spec.apart or any(fields[field.name].classes for field in features):
         return "a model with one input of real numbers"
     if setting == CHANGE:
         return find_change_obstacle(task)
     if setting == LINEAR_PATH:
-        return find_linear_obstacle(task)
+        return find_linear_obstacle(task, manifest.samples, defaults)
     if setting in (FORWARD_FILL, FLAG_MISSING):
         dtypes = {fields[field.name].dtype for field in features if field.missing}
         if not dtypes or not dtypes <= {"float32", "float64"}:
@@ -66,23 +75,28 @@ def find_transform_obstacle(setting: str, task: Task, fields: Mapping[str, Field
     return ""
 
 
-def find_run_obstacle(setting: str, config: Config, task: Task, fields: Mapping[str, Field]) -> str:
+def find_run_obstacle(setting: str, config: Config, task: Task, manifest: Manifest) -> str:
     """Return what a setting requires and the run lacks, or ""."""
     data = config.data
     if "train" in data.custom_splits:
         return "a stored training set (mpidl shard)"
     if setting == ROBUST and _has_given_scales(config) and not read_learned_spec(config):
         return "that data.mean and data.std are not set, because it replaces them"
-    return find_transform_obstacle(setting, task, fields)
+    obstacle = _find_task_obstacle(setting, task, manifest, config.defaults)
+    learned = read_learned_spec(config) if obstacle and setting == LINEAR_PATH else None
+    is_wide = learned is not None and count_row_values(task)[1] > MAX_LINEAR_OUTPUTS
+    if learned and is_wide and setting in select_transferable(learned, task.spec).settings:
+        return ""  # it is not fitted again, so the limits of a fit do not apply
+    return obstacle
 
 
 def _has_given_scales(config: Config) -> bool:
     return config.data.mean is not None or config.data.std is not None
 
 
-def _check_settings(config: Config, task: Task, fields: Mapping[str, Field]) -> None:
+def _check_settings(config: Config, task: Task, manifest: Manifest) -> None:
     for setting in config.transform_settings:
-        if obstacle := find_run_obstacle(setting, config, task, fields):
+        if obstacle := find_run_obstacle(setting, config, task, manifest):
             what = f"{setting} requires {obstacle}"
             raise ConfigError(what, setting=setting, remedy=f"remove {setting}")
 
@@ -95,7 +109,7 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     """
     from threadpoolctl import threadpool_limits
 
-    _check_settings(config, task, training.manifest.fields)
+    _check_settings(config, task, training.manifest)
     settings = config.transform_settings
     if learned := read_learned_spec(config):
         if ROBUST in settings and _has_given_scales(config):
@@ -116,15 +130,30 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
         transforms = replace(transforms, table=fit_table(task.spec, arrays, config.data))
     if fits_skip:
         task = task.with_transforms(transforms)
-        _check_settings(config, task, training.manifest.fields)  # there may be more inputs now
+        _check_settings(config, task, training.manifest)  # there may be more inputs now
         linear = LINEAR_PATH in settings
         use_groups = linear and bool(config.data.use_groups)
+        if _connects_all_points(config, task, training.manifest):
+            unfitted = SkipSpec({}, is_pointwise=False, spread=(1.0,))
+            task = task.with_transforms(replace(transforms, skip=unfitted))
         x, y, groups = read_fitting_rows(task, training, use_groups=use_groups)
+        if linear:
+            available = len(training) * math.prod(task.input_shape) // x.shape[1]
+            for limit in list_fit_limits(LINEAR_PATH, task, x, y, available):
+                logger.info(limit)
         # The number of ranks sets the number of BLAS threads, which would change the rounding.
         with threadpool_limits(1):
             skip = fit_skip(task, x, y, change=CHANGE in settings, linear=linear, groups=groups)
         transforms = replace(transforms, skip=skip)
     return transforms
+
+
+def _connects_all_points(config: Config, task: Task, manifest: Manifest) -> bool:
+    """Return whether the linear path of a field is dense, like its network and its baseline."""
+    if config.model.name != "mlp" or CHANGE in config.transform_settings:
+        return False
+    is_wide = has_default(config.defaults, WIDE)
+    return is_wide and not find_dense_obstacle(task, manifest, config.defaults)
 
 
 def _warn_of_refitting(weights: str) -> None:
@@ -208,7 +237,10 @@ def read_fitting_rows(
         targets.append(y)
         if use_groups:
             samples.append(list_row_samples(pieces, rows_per_sample, stride))
-        if sum(part.size for part in inputs) > MAX_ROW_VALUES:
+        width = x.shape[1]
+        if rows_per_sample > 1 and y.shape[1] > MAX_LINEAR_OUTPUTS:
+            width = max(width, y.shape[1])
+        if sum(map(len, inputs)) * width > MAX_ROW_VALUES:
             stride *= THINNING
             inputs = [part[::THINNING].copy() for part in inputs]
             targets = [part[::THINNING].copy() for part in targets]

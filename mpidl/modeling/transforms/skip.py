@@ -13,7 +13,8 @@ from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import ConfigError
-from mpidl.modeling.baselines.fitting import MAX_LINEAR_OUTPUTS, is_on_input_grid, linear_targets
+from mpidl.modeling.baselines.fitting import linear_targets
+from mpidl.modeling.baselines.linear_limits import find_output_limit, is_on_input_grid
 from mpidl.modeling.baselines.logistic import fit_linear_classifier
 from mpidl.modeling.baselines.ridge import Matrix, cross_validate_ridge, group_by_mask
 from mpidl.nn.layers.skip_path import SkipArrays
@@ -45,6 +46,8 @@ class _Steps(NamedTuple):
 
 def is_pointwise(task: Task) -> bool:
     """Return whether inputs and targets are channels on one grid, which has no time axis."""
+    if task.spec.fitted.fixes_shape:
+        return False
     if isinstance(task, Rollout):
         return True
     if not isinstance(task, Regression) or len(task.input_shape) < 2:
@@ -74,17 +77,14 @@ def find_change_obstacle(task: Task) -> str:
     return ""
 
 
-def find_linear_obstacle(task: Task) -> str:
+def find_linear_obstacle(task: Task, samples: int, defaults: str | None) -> str:
     """Return what `task.linear_path` requires and the task lacks, or ""."""
     if not isinstance(task, Regression | Classification | Multilabel):
         return "a regression, a classification or a multilabel task"
     inputs, outputs = count_row_values(task)
-    if inputs > MAX_PATH_INPUTS or outputs > MAX_LINEAR_OUTPUTS:
-        return (
-            f"at most {MAX_PATH_INPUTS:,} inputs and {MAX_LINEAR_OUTPUTS} outputs, but there are "
-            f"{inputs:,} and {outputs:,}"
-        )
-    return ""
+    if inputs > MAX_PATH_INPUTS:
+        return f"at most {MAX_PATH_INPUTS:,} inputs, but there are {inputs:,}"
+    return find_output_limit(task, inputs, outputs, samples, defaults)
 
 
 def list_rows(task: Task, arrays: Arrays, stride: int = 1) -> tuple[Matrix, Matrix]:
