@@ -105,7 +105,7 @@ def _load_state(module: Any, weights: Path) -> None:
     state, aliases = module.state_dict(keep_vars=True), find_aliases(module)
     loaded: set[str] = set()
     others = {}
-    for name, tensor in _read_tensors(weights, state.keys()):
+    for name, tensor in _read_tensors(weights, module, state.keys()):
         target = state[name] if name in aliases and not name.endswith("_extra_state") else None
         if target is not None and not is_lazy(target) and target.shape == tensor.shape:
             target.detach().copy_(tensor)
@@ -123,11 +123,13 @@ def _load_state(module: Any, weights: Path) -> None:
     reject_problems(problems, weights)
 
 
-def _read_tensors(weights: Path, wanted: Collection[str]) -> Iterator[tuple[str, Any]]:
+def _read_tensors(
+    weights: Path, module: object, wanted: Collection[str]
+) -> Iterator[tuple[str, Any]]:
     """Yield the tensors of a file, under the `wanted` names if only a prefix differs."""
     for path in list_shards(weights):
         if path.suffix != SUFFIX:  # `locate_model` has checked the user's consent
-            state = read_state_dict(path)
+            state = read_state_dict(path, module, "--model-arg ")
             for name, new in match_state_names(state, wanted).items():
                 yield new, state.pop(name)
             continue

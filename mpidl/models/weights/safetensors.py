@@ -165,9 +165,9 @@ def read_tensors(path: Path | str) -> dict[str, Tensor]:
     return tensors
 
 
-def _read_pickled(path: Path | str, allow_pickle: bool) -> dict[str, Tensor]:
+def _read_pickled(path: Path | str, allow_pickle: bool, module: object = None) -> dict[str, Tensor]:
     require_pickle_consent(path, allow_pickle=allow_pickle)
-    states = [read_state_dict(shard) for shard in list_shards(Path(path))]
+    states = [read_state_dict(shard, module) for shard in list_shards(Path(path))]
     from mpidl.nn.torch.tensors import tensor_to_numpy
 
     return {name: tensor_to_numpy(state[name].to_dense()) for state in states for name in state}
@@ -261,7 +261,8 @@ def load_weights(
     """
     tensors: Tensors
     if is_pickled(path):
-        tensors = _read_pickled(path, allow_pickle)
+        module = getattr(find_module_source(model), "module", None)
+        tensors = _read_pickled(path, allow_pickle, module)
         about = _config_beside(Path(path))
     else:
         tensors = read_tensors(path)

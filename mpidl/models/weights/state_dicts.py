@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mpidl.comm import launcher
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.extras import load_extra
+from mpidl.files import write_value
 from mpidl.files.weight_index import list_shards
 from mpidl.log import logger
 from mpidl.storage import decrypted_path
@@ -22,6 +25,7 @@ COUNTER = "num_batches_tracked"  # of a batch norm; PyTorch accepts old files th
 # The usual keys of the weights in a training checkpoint
 MODEL_KEYS = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "network")
 MAX_DEPTH = 3  # of a state dict within a checkpoint
+_SCALARS = bool, int, float, str
 _MAGIC = re.compile(rb"PK\x03\x04|\x80[\x02-\x05]")  # a zip archive, or the format before 1.6
 _COMPILED = re.compile(r"(?<![^.])_orig_mod\.")
 _WRAPPER = re.compile(r"(module|model)\.")  # DDP and DataParallel; the custom in Lightning
@@ -48,8 +52,12 @@ def require_pickle_consent(path: Path | str, *, allow_pickle: bool) -> None:
         raise SecurityError(what, file=path, setting=ALLOW_PICKLE, remedy=remedy)
 
 
-def read_state_dict(path: Path) -> dict[str, Tensor]:
+def read_state_dict(path: Path, module: object = None, option: str = "model.") -> dict[str, Tensor]:
     """Read a state dict with PyTorch's restricted unpickler. The caller checks the consent.
+
+    Args:
+        module: Is compared with the hyperparameters of a Lightning checkpoint.
+        option: What precedes KEY=VALUE to set an argument of that module.
 
     Raises:
         ConfigError: The file cannot be read, or has no single state dict.
@@ -59,6 +67,13 @@ def read_state_dict(path: Path) -> dict[str, Tensor]:
         with decrypted_path(path) as plain:
             content = torch.load(plain, map_location="cpu", weights_only=True)
         state = _choose_state_dict(content, path)
+        changed = _list_changed_arguments(content.get("hyper_parameters"), module)
+        if changed and not launcher.rank():
+            options = " ".join(option + shlex.quote(argument) for argument in changed)
+            logger.warning(
+                f"{path} was saved with other hyperparameters than the module has, so its "
+                f"outputs may differ\n  what to do: unless that is intended, set {options}"
+            )
         return {str(name): torch.as_tensor(value) for name, value in state.items()}
     except (MpidlError, MemoryError):
         raise
@@ -70,6 +85,24 @@ def read_state_dict(path: Path) -> dict[str, Tensor]:
             remedy = f"if you trust its author, {_RESAVE}"
         what = f"cannot load the pickled weights: {cause}"
         raise ConfigError(what, file=path, remedy=remedy) from error
+
+
+def _list_changed_arguments(saved: object, module: object) -> list[str]:
+    """Return KEY=VALUE for each saved hyperparameter that has another value in the module."""
+    if module is None or not isinstance(saved, Mapping):
+        return []
+    attributes = vars(module)
+    current = {name: value for name, value in attributes.items() if type(value) in _SCALARS}
+    if isinstance(hparams := getattr(module, "hparams", None), Mapping) and hparams:
+        current = dict(hparams)
+    changed = []
+    for name, value in saved.items():
+        if name not in current or write_value(value) == write_value(current[name]):
+            continue
+        if not ({type(value), type(current[name])} <= {*_SCALARS} and value == current[name]):
+            is_word = isinstance(value, str) and value.isidentifier()
+            changed.append(f"{name}={value if is_word else write_value(value)}")
+    return changed
 
 
 def _choose_state_dict(content: object, path: Path) -> Mapping[str, object]:
