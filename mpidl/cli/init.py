@@ -14,12 +14,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, structs
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
 from mpidl.data.custom.names import is_custom_dataset
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DataError
 from mpidl.files import check_folder, refuse_existing, write_file
 from mpidl.log import WarningText, logger, route_notes
 from mpidl.options import OneOf
@@ -29,6 +29,7 @@ from mpidl.usercode.code import is_code
 if TYPE_CHECKING:
     from mpidl.config import Config
     from mpidl.config.suggest import Block, Facts, Suggestion
+    from mpidl.data.schema.manifest import Manifest
     from mpidl.data.storage.mixture import Mixture
 
 ONE_GRID = (
@@ -127,6 +128,8 @@ def _check_arguments(args: InitCommand) -> None:
             remedy="rename it",
         )
     refuse_existing(args.out, overwrite=args.overwrite)
+    for folder in args.data:
+        _reject_folds(folder)
     given = {"--lora": args.lora, "--truncate": args.truncate, "--memory-gib": args.memory_gib}
     if any(given.values()) and not args.is_pretrained:
         option = next(option for option, value in given.items() if value)
@@ -141,6 +144,20 @@ def _check_arguments(args: InitCommand) -> None:
                 remedy="name your module with --model job.py:NAME, or store the samples with "
                 "'mpidl shard'",
             )
+
+
+def _reject_folds(folder: Path) -> None:
+    """Reject a folder of datasets in which none is marked as the training set."""
+    from mpidl.config.suggest.collect import find_splits
+    from mpidl.data.schema.manifest import NAME
+
+    if (find_splits(folder)[0] / NAME).is_file():
+        return
+    folds = [shlex.quote(str(path.parent)) for path in sorted(folder.glob(f"*/{NAME}"))]
+    if len(folds) > 1:
+        what = f"holds {len(folds)} splits, but none is named 'train'"
+        remedy = f"assign them, as in: mpidl init {' '.join(folds[:-1])} --validation {folds[-1]}"
+        raise DataError(what, file=folder, remedy=remedy)
 
 
 def _write_custom(args: InitCommand) -> JsonObject:
@@ -256,9 +273,23 @@ def _collect_facts(args: InitCommand) -> Facts:
     request = collect.DataWish(
         args.task, tuple(args.feature), tuple(args.label), args.ranks, has_any_space=True
     )
+    patches = _describe_patches(folders[0]) if len(folders) == 1 else None
     return collect.collect(
-        folders, held_out.test, request, len(allowed_cores()), held_out.validation
+        folders, held_out.test, request, len(allowed_cores()), held_out.validation, patches
     )
+
+
+def _describe_patches(folder: Path) -> Manifest | None:
+    from mpidl.config.suggest.patches import describe_patches, has_ragged_maps
+    from mpidl.data.schema.manifest import load_manifest
+    from mpidl.data.storage.reader import SurveyReader
+
+    if not has_ragged_maps(load_manifest(folder)):
+        return None
+    from mpidl.train.rehearsal import FirstRankContext
+
+    with SurveyReader(folder, driver="posix", verify=False) as reader:
+        return describe_patches(reader, FirstRankContext.of(1))
 
 
 def _open_training(facts: Facts) -> Mixture:
@@ -272,6 +303,7 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
     """Inspect the data, and choose a built-in model with its transforms."""
     from mpidl.config import build_config
     from mpidl.config.suggest import NEWEST_DEFAULTS, refine, suggest, write_toml
+    from mpidl.config.suggest.patches import add_patches
     from mpidl.data.schema.axes import may_have_channels_first
     from mpidl.modeling.preprocessing_notes import describe_series_order
     from mpidl.modeling.transforms.advice import advise_transforms
@@ -295,6 +327,8 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
         notes.append(WarningText(f"{problem}, {bottleneck}\n  what to do: {ONE_GRID}"))
     model = args.model or refine.refine_model(facts)
     suggestion = suggest(facts, run_name(args.data[0], args.out), model, is_sized=True)
+    if facts.has_patches:
+        return facts, replace(suggestion, blocks=add_patches(suggestion.blocks, facts))
     tree = tomllib.loads(write_toml((NEWEST_DEFAULTS, *suggestion.blocks), ()))
     with route_notes(lambda text: None), _open_training(facts) as training:  # `check` has the notes
         config = build_config(tree, str(args.out), note=lambda text: None)
@@ -362,6 +396,7 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     from mpidl.data.schema.manifest import load_manifest
     from mpidl.modeling.build import build_for_data
     from mpidl.modeling.inputs import Inputs, choose_task
+    from mpidl.modeling.preprocessing_notes import doubt_classes
     from mpidl.modeling.transforms.automatic import choose_transforms
     from mpidl.modeling.transforms.fit import fit_transforms
     from mpidl.train.feed.augmentation import augment
@@ -378,5 +413,15 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     model = build_for_data(config.model, task, NumpyOps())
     augment(config.augment, config.model, config.train.seed, Inputs(task, model), None)
     for folder in config.data.held_out.values():
-        task.check(load_manifest(folder), folder)
+        manifest = load_manifest(folder)
+        if facts.has_patches:
+            fields = {
+                name: structs.replace(field, shape=facts.manifest.fields[name].shape, ragged=UNSET)
+                for name, field in manifest.fields.items()
+                if name in task.spec.field_names
+            }
+            manifest = structs.replace(manifest, fields=fields)
+        task.check(manifest, folder)
+    if advice := doubt_classes(task.spec):
+        notes.append(advice)
     return model.parameters.count

@@ -20,6 +20,7 @@ BOUNDED_LOSSES = {
     *("SoftMarginLoss", "MultiLabelSoftMarginLoss", "HingeEmbeddingLoss", "poisson_nll_loss"),
     *("binary_cross_entropy", "binary_cross_entropy_with_logits", "kl_div", "cross_entropy"),
 }
+MANY_CLASSES = 20  # more classes without names may be the values of a quantity
 RAW_TARGETS = 'task.name = "regression", task.normalize = false'
 
 
@@ -133,3 +134,14 @@ def doubt_series_order(spec: InputSpec, model: str, features: Mapping[str, Field
             if may_have_channels_first(field):
                 return describe_series_order(name, field, is_module=is_code(model))
     return ""
+
+
+def doubt_classes(spec: InputSpec) -> str:
+    """Return a note if the classes of a run may be the values of a quantity, or else ""."""
+    classes = spec.target.classes or 0
+    if spec.task != "classification" or spec.target.class_names or classes <= MANY_CLASSES:
+        return ""
+    return (
+        f"if the label is a quantity, and not one of {classes:,} classes, train a regression: "
+        "shard with --real-labels, or pass floats to fit"
+    )

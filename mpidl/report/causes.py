@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from mpidl.modeling.preprocessing_notes import is_scaled
+from mpidl.modeling.preprocessing_notes import doubt_classes, is_scaled
 from mpidl.report.comparison import POOLED, BaselineComparison
 from mpidl.task import InputSpec
 
@@ -129,13 +129,15 @@ def list_likely_causes(
     """
     if not scores.is_poor:
         return ""
+    doubt = doubt_classes(spec) if spec else ""
+    first = doubt and f"{doubt}; otherwise, "
     if has_diverged(smooth_curve(curves.select("step"))):
-        return f"the training loss rises, so lower the learning rate, {rate} ({GUIDE})"
+        return f"{first}the training loss rises, so lower the learning rate, {rate} ({GUIDE})"
     if gap := curves.describe_gap(scores):
         return (
-            f"{gap}, so check for: overfitting (more data, a smaller model, optim.weight_decay); "
-            "splits that differ; inputs that identify samples or groups, or that do not determine "
-            f"the label ({GUIDE})"
+            f"{first}{gap}, so check for: overfitting (more data, a smaller model, "
+            "optim.weight_decay); splits that differ; inputs that identify samples or groups, or "
+            f"that do not determine the label ({GUIDE})"
         )
     causes = []
     features = spec.features if spec else ()
@@ -154,4 +156,4 @@ def list_likely_causes(
     if any(len(field.std) < math.prod(field.model_shape[-1:]) for field in features):
         causes.append("inputs of different scales (data.normalize, data.mean, data.std)")
     causes.append(f"the learning rate, {rate}")
-    return f"check, in this order: {'; '.join(causes)} ({GUIDE})"
+    return f"{first}check, in this order: {'; '.join(causes)} ({GUIDE})"

@@ -43,11 +43,11 @@ NOTHING: Any = None
 MAX_WEIGHTS = 1 << 29  # parameters; a login node may lack the memory to load more
 
 
-class _FirstRank(Context):
+class FirstRankContext(Context):
     """A mock context for rank 0, whose collectives assume the same values on all ranks."""
 
     @classmethod
-    def of(cls, size: int) -> _FirstRank:
+    def of(cls, size: int) -> FirstRankContext:
         return cls(NOTHING, 0, size, 0, 1, 0, 1, 1, Cores(1, 1), 0)
 
     @property
@@ -115,7 +115,7 @@ def _plan_division(config: Config, context: Context) -> Division | None:
         return None
     sizes = mesh.model, mesh.pipeline, mesh.sequence, mesh.tensor, mesh.expert
     groups: list[Any] = [RankInGroup(0, size) for size in sizes]
-    ranks = _FirstRank.of(mesh.data), _FirstRank.of(mesh.data * mesh.expert)
+    ranks = FirstRankContext.of(mesh.data), FirstRankContext.of(mesh.data * mesh.expert)
     return _PlannedDivision(context, config.parallel, mesh, mesh.coordinates(0), *ranks, *groups)
 
 
@@ -129,7 +129,7 @@ def rehearse(config: Config, ranks: int, *, on_gpus: bool) -> Iterator[Parts]:
     Raises:
         MpidlError: The error with which the job would fail.
     """
-    context = _FirstRank.of(ranks)
+    context = FirstRankContext.of(ranks)
     with using_resumed_base(config, context, resumes=True):
         yield from _rehearse(config, context, on_gpus=on_gpus)
 

@@ -17,6 +17,7 @@ from mpidl.config.suggest.fields import view_fields
 from mpidl.data.loading.training import count_class_samples
 from mpidl.data.schema.field import Field, is_cut, is_one_hot
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
+from mpidl.data.schema.ragged import Ragged
 from mpidl.data.sources.grids.space import name_space
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader, SurveyReader
@@ -156,8 +157,12 @@ def collect(
     wish: DataWish,
     cores: int,
     validation: Path | None = None,
+    patches: Manifest | None = None,
 ) -> Facts:
     """Inspect the training datasets in `folders`, and return their properties as `Facts`.
+
+    Args:
+        patches: The result of `describe_patches`.
 
     Raises:
         DataError: A dataset is unusable, or the datasets are incompatible.
@@ -165,7 +170,11 @@ def collect(
     """
     readers = [SurveyReader(folder, driver="posix", verify=False) for folder in folders]
     with Mixture(readers) as mixture:
-        facts = read_manifest(mixture.manifest, folders, test, wish, cores)
+        facts = read_manifest(patches or mixture.manifest, folders, test, wish, cores)
+        if patches and facts.has_field_targets and len(facts.shape) in (3, 4):
+            facts = replace(facts, has_patches=True)
+        elif patches:  # raises, unless the chosen fields are dense
+            facts = read_manifest(mixture.manifest, folders, test, wish, cores)
         facts = replace(facts, validation=None if validation is None else str(validation))
         return _look_at_labels(facts, readers, ", ".join(facts.folders))
 
@@ -335,7 +344,7 @@ def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Fact
     if facts.task == "classification" and not field.shape:
         facts = replace(facts, counts=tuple(count_class_samples(readers, name).tolist()))
     elif facts.task == "segmentation":
-        facts = _count_pixels(facts, readers, name, field)
+        facts = _count_pixels(facts, readers, name)
     elif facts.task == "multilabel":
         rows = _sample(readers, name, field)
         facts = replace(facts, positives=tuple(rows.reshape(len(rows), -1).mean(axis=0).tolist()))
@@ -364,9 +373,9 @@ def _find_lead(facts: Facts, readers: Sequence[Reader], name: str, field: Field)
     return leads(series, labels.reshape(*labels.shape[:2], -1))
 
 
-def _count_pixels(facts: Facts, readers: Sequence[Reader], name: str, field: Field) -> Facts:
+def _count_pixels(facts: Facts, readers: Sequence[Reader], name: str) -> Facts:
     """Count pixels per class in a sample of masks, and detect 255 as the ignore index."""
-    values = _sample(readers, name, field)
+    values = _sample(readers, name, readers[0].fields[name])
     inside = values[(values >= 0) & (values < facts.classes)].astype(np.int64)
     counts = tuple(np.bincount(inside, minlength=facts.classes).tolist())
     known = [k for k, count in enumerate(counts) if count]
@@ -385,7 +394,8 @@ def _sample(readers: Sequence[Reader], name: str, field: Field, max_rows: int = 
             count = min(len(dataset), max_rows)
             if count:
                 rows = [index * len(dataset) // count for index in range(count)]
-                parts.append(dataset.read([(row, row + 1) for row in rows])[name])
+                values = dataset.read([(row, row + 1) for row in rows])[name]
+                parts.append(values.values if isinstance(values, Ragged) else values)
     return np.concatenate(parts)
 
 

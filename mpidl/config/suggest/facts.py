@@ -68,6 +68,7 @@ class Facts:
         space: What the names of the inputs' axes show under `data.spatial_axes = "all"`: a
             regular "grid", or unstructured "points". None if they show no space.
         follows_names: Whether that setting has arranged the inputs or the labels.
+        has_patches: Whether the shapes are those of patches, because the samples differ in size.
     """
 
     folders: tuple[str, ...]
@@ -88,6 +89,7 @@ class Facts:
     constants: tuple[str, ...] = ()
     space: Literal["grid", "points"] | None = None
     follows_names: bool = False
+    has_patches: bool = False
 
     @property
     def samples(self) -> int:

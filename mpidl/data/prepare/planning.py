@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -311,6 +312,13 @@ class _Planner:
         notes = []
         if choice.pad is not None and not (source.sizes or self._earlier):
             notes.append("--pad has no effect: all samples have the same shape")
+        padded = [repr(name) for name in source.labels if name in source.sizes]
+        if padded and choice.pad is not None and not math.isnan(choice.pad):
+            notes.append(
+                f"--pad also fills the label {', '.join(padded)} with {choice.pad:g}, which counts "
+                "in the loss and the scores (unless it is task.ignore), and predictions have the "
+                "padded size; for images and volumes, omit --pad, and 'mpidl init' chooses patches"
+            )
         if choice.ahead and not source.labels:
             notes.append("--ahead has no effect without --label")
         if self._windows is None:
