@@ -10,6 +10,7 @@ import ctypes
 import errno
 import mmap
 import os
+import re
 import resource
 import shutil
 import tempfile
@@ -383,10 +384,22 @@ class SharedNode:
 
 def disagreement(ranks: Iterable[int], calls: Iterable[str]) -> CollectiveError:
     """Return the error for mismatched collectives, given a description of each rank's call."""
+    calls = list(calls)
+    remedy = (
+        "all ranks must call the same collectives in the same order, with equal lengths, dtypes, "
+        "operations and roots"
+    )
+    # The buffer of a gather has a block for each rank, but the caller may have passed only one.
+    gathers = [match for call in calls if (match := re.match(r"(all_)?gather\b.*? of (\d+)", call))]
+    blocks = [int(match[2]) // len(calls) for match in gathers]
+    if len(blocks) == len(calls) and len(set(blocks)) > 1:
+        calls = [
+            f"{call} ({block} from each rank)" for call, block in zip(calls, blocks, strict=True)
+        ]
+        remedy += "; distributed.all_gather_object gathers arrays of different lengths"
     listed = "; ".join(f"rank {rank}: {call}" for rank, call in zip(ranks, calls, strict=True))
     return CollectiveError(
         f"the ranks disagree on the collective: {listed}",
-        remedy="all ranks must call the same collectives in the same order, with equal lengths, "
-        "dtypes, operations and roots",
+        remedy=remedy,
         agreed=True,
     )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args
@@ -23,6 +24,8 @@ from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError
 
 Options = Mapping[str, Any]  # arguments of `open_source`
+# An array whose file, and perhaps row, a table has named: "{file}:image[{row}]"
+_LISTED_ARRAY = re.compile(r"\{[^{}]+\}:([^{}]+?)(\[\{[^{}]+\}\])?\Z")
 
 
 def with_file_plan(
@@ -182,6 +185,17 @@ def recall_options(
     return {**given, **stored, **specified, "plan": plan}
 
 
+def _without_table(paths: Sequence[Path], recalled: Sequence[Options]) -> Iterator[Options]:
+    """Yield options that read HDF5 files directly, if a table has listed those of the training."""
+    for options in recalled:
+        names = {role: options.get(role) or () for role in ("features", "label")}
+        matches = [_LISTED_ARRAY.fullmatch(name) for role in names for name in names[role]]
+        if matches and all(matches) and all(path.is_dir() or is_hdf5(path) for path in paths):
+            arrays = {role: [_LISTED_ARRAY.sub(r"\1", n) for n in names[role]] for role in names}
+            for unit in ("row", "file"):
+                yield {**options, **arrays, "sample_per": unit}
+
+
 def _open_fitting(
     paths: Sequence[Path],
     files: FilePlan,
@@ -196,7 +210,8 @@ def _open_fitting(
     is_same_kind = any(map(is_hdf5, paths[:2]))  # only then do the stored options explain an error
     errors = []
     results = []
-    for options in [*recalled, plain] if is_essential else [plain, *recalled]:
+    attempts = [*recalled, plain] if is_essential else [plain, *recalled]
+    for options in [*attempts, *_without_table(paths, recalled)]:
         try:
             source = open_source(paths, **options)
             with together(context, "comparing the fields"):

@@ -354,6 +354,12 @@ class Source:
             return known.get("role", "other")
         return known.get("role") or infer_role(name, array, self.label)
 
+    def _find_infinite_cell(self, name: str, rejected: NDArray[Any]) -> DataError | None:
+        """Return an error with a table's line and column, if a field's values are infinite."""
+        if self.places and self.places.find_infinity and np.isinf(rejected).any():
+            return self.places.find_infinity(name)
+        return None
+
     def number(self, index: int) -> int:
         """Return the index that sample `index` of this subset has in the original files."""
         return index if self.numbers is None else int(self.numbers[index])

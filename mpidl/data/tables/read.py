@@ -358,9 +358,18 @@ def _describe_places(
             return columns([name], 0, rows)[name]
         return read_strings(table.file, name)
 
+    def find_infinity(field: str) -> DataError | None:
+        for name in layout.fields.only(field).names if field == "features" else ():
+            for row in np.flatnonzero(np.isinf(columns([name], 0, rows)[name]))[:1].tolist():
+                cell = table.file.whole().place(row), str(column(name)[row])
+                what = "which is infinite in float32"
+                return cell_error(cell, name, table.where, what, "correct or empty that cell")
+        return None
+
     lengths = table.file.lengths if sum(table.file.lengths) == rows else [rows]
     ids = tuple(name for name, plan in layout.columns.items() if plan.kind == "id")
-    return SourcePlaces(SampleBlocks.of([""] * len(lengths), lengths), column=column, ids=ids)
+    blocks = SampleBlocks.of([""] * len(lengths), lengths)
+    return SourcePlaces(blocks, column=column, ids=ids, find_infinity=find_infinity)
 
 
 def _exact_values(

@@ -325,6 +325,8 @@ class RawSamples:
         self, bad: NDArray[np.bool_], name: str, array: NDArray[Any], low: int, rule: str
     ) -> None:
         if bad.any():
+            if in_table := self.source._find_infinite_cell(name, array[bad]):
+                raise in_table
             place = np.unravel_index(int(bad.argmax()), bad.shape)
             number = self.source.number(low + int(place[0]))
             raise DataError(

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.ranges import Indices
+from mpidl.errors import DataError
 
 TRAJECTORY = "trajectory"
 PLACE_NAMES = ("file", "group", "row", TRAJECTORY)  # usable like columns, as in --group
@@ -63,6 +64,7 @@ class SourcePlaces:
         times: Like `column`, but returns dates as seconds since 1970, and their calendar or "".
         grouped_by: The column or place whose groups the split keeps together.
         groups: The group of each source number, if `grouped_by` is set.
+        find_infinity: Returns the error for a field's first infinite cell in a table, or None.
     """
 
     blocks: SampleBlocks
@@ -75,6 +77,7 @@ class SourcePlaces:
     times: Callable[[str], tuple[NDArray[Any], str]] | None = None
     grouped_by: str = ""
     groups: Indices | None = None
+    find_infinity: Callable[[str], DataError | None] | None = None
 
     def codes(self, name: str, numbers: Indices) -> Indices:
         """Return an integer for the file, group, row or trajectory of some source numbers."""
