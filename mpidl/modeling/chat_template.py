@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from mpidl.data.custom.hashes import sample_leaves
+from mpidl.log import logger
 from mpidl.pretrained.processor import Processor, find_tokenizer
 from mpidl.usercode.stored_models import StoredModels
 
@@ -67,7 +68,8 @@ def _find_turn_separator(tokenizer: Any) -> str:
             turns[:1], tokenize=False, add_generation_prompt=True
         )
         whole = tokenizer.apply_chat_template(turns, tokenize=False)
-    except Exception:  # a template is a program, and can raise anything
+    except Exception as error:  # a template is a program, and can raise anything
+        logger.info(f"the run cannot record whether it trains with the chat template: {error}")
         return ""
     tails: list[str] = [text.partition(_QUESTION)[2] for text in (prompt, whole)]
     return os.path.commonprefix(tails).strip()  # noqa: RUF071 (these are not paths)

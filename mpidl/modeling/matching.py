@@ -59,7 +59,6 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
                 return stored
             meanings = (reader.manifest.fields[name].axis_names or () for name in unmeasured)
             if has_any_space(config) and not all("channel" in names for names in meanings):
-                logger.info("the scale of each channel is estimated from some samples")
                 return measure_levels(reader, unmeasured)
             logger.info(
                 "data.exact_levels has no effect, because the dataset has no statistics by level: "

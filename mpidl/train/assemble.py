@@ -58,6 +58,7 @@ from mpidl.modeling.matching import (
     settle_run_transforms,
 )
 from mpidl.modeling.normalization import keep_pretrained_normalization
+from mpidl.modeling.size_notes import note_size_limits
 from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model
@@ -501,6 +502,7 @@ def _match_task_and_model(
 
         verify_conversion(reader, task, model)
     say_remarks(model)
+    note_size_limits(task.spec, reader.manifest, config)
     warn_of_unresolved_labels(task, model, 'set train.precision = "float64"')
     names = [n for n in task.spec.field_names if reader.fields[n].dtype in ("float16", "float32")]
     if names and model.parameters.dtype == "float64":

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 
 from mpidl.checkpoint import SUFFIX
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.config import Config
 from mpidl.data.admission import readers_of
+from mpidl.log import logger
 from mpidl.modeling.history.ranges import measure_ranges
 from mpidl.report.stored import RANGES
 from mpidl.task.spec import CUSTOM
@@ -27,7 +27,7 @@ def check_split_of_weights(config: Config) -> None:
 
 
 def store_ranges(parts: Parts) -> None:
-    """Store the ranges of a table's columns for `predict`. On one rank; a failure is ignored."""
+    """Store the ranges of a table's columns for `predict`. On one rank; a failure is a note."""
     config = parts.plan.config
     if config.privacy.is_on or config.data.custom_splits or parts.task.spec.task == CUSTOM:
         return
@@ -36,5 +36,7 @@ def store_ranges(parts: Parts) -> None:
     if any(reader.verifies_on_read and not reader.manifest.shards[0].index for reader in readers):
         return
     if not parts.model.takes_ids:
-        with suppress(Exception):  # the run has finished, and `predict` works without ranges
+        try:
             RANGES.write(Path(config.train.output), measure_ranges(parts.task, parts.data.train))
+        except Exception as error:  # the run has finished, and `predict` works without ranges
+            logger.info(f"predictions will not check the range of their inputs: {error}")

@@ -271,7 +271,7 @@ def _collect(
         notes = [] if is_detected else files.scan().notes()
         with together(context, f"reading {files.where}"):
             table = RecordTable(files, required, ids, template)
-        table.notes = tuple(notes)
+        table.notes += tuple(notes)
     features = {
         name: ColumnFeature("ClassLabel", classes)
         for name in table.names

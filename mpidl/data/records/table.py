@@ -59,6 +59,10 @@ class RecordTable(HeldTable):
                 if name not in blocks and (name in columns or has_room):
                     cells = columns.setdefault(name, [])
                     cells[self.total :] = [*[None] * (self.total - len(cells)), value]
+                elif name not in blocks and not self.notes:
+                    self.notes = (
+                        f"keys after the first {len(columns):,} are ignored: {name!r}, ...",
+                    )
             self.total += 1
         arrays = {
             n: arrow.chunked_array(parts, arrow.large_string()) for n, parts in blocks.items()

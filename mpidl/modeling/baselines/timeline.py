@@ -12,6 +12,7 @@ from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
+from mpidl.log import logger
 from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.task import Task
 from mpidl.task.classification import Classification
@@ -81,7 +82,13 @@ def read_timeline(task: Task, reader: Reader, *, use_groups: bool) -> SampleTime
 
 def _read_times(task: Task, reader: Reader) -> SampleTimeline:
     ahead = count_steps_ahead(task)
-    origins = find_origins(reader) if ahead and len(reader) <= MAX_SAMPLES else None
+    if ahead and len(reader) > MAX_SAMPLES:
+        logger.info(
+            f"the times of over {MAX_SAMPLES:,} held-out samples are not read, so the verdict "
+            "lacks the seasonal mean and the past class, and takes them for one series"
+        )
+        return NO_TIMELINE
+    origins = find_origins(reader) if ahead else None
     if origins is None:
         return NO_TIMELINE
     samples = np.arange(len(reader))

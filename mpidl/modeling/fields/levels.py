@@ -16,6 +16,7 @@ from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.log import logger
 from mpidl.modeling.fields.arrangement import has_stored_levels
 from mpidl.modeling.fields.survey import read_survey
 
@@ -90,11 +91,15 @@ def measure_levels(
     """Return the statistics by level, from evenly spread training samples. Not collective."""
     counts = {name: math.prod(axes.level_shape) for name, axes in arranged.items()}
     moments = {name: Moments.empty(count) for name, count in counts.items()}
-    for reader, _, arrays in read_survey(training, list(arranged), MAX_VALUES, MIN_SAMPLES):
+    samples = 0
+    for reader, pieces, arrays in read_survey(training, list(arranged), MAX_VALUES, MIN_SAMPLES):
+        samples += sum(stop - start for start, stop in pieces)
         for name, axes in arranged.items():
             levels = [axis + 1 for axis, meaning in enumerate(axes.names) if meaning == "channel"]
             values = with_nan(arrays[name], reader.fields[name].fill)
             moments[name].add(np.moveaxis(values, levels, range(-len(levels), 0)))
+    if samples < len(training):
+        logger.info(f"the scale of each level is estimated from {samples:,} training samples")
     return {name: _round(statistics_of([moments[name]], (counts[name],))) for name in arranged}
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace as replace_code
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from mpidl.checkpoint.file.format import HAND_BUILT_VERSION, SPATIAL_VERSION, Me
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.config.inputs import run_directory
 from mpidl.errors import ConfigError, ShapeError
+from mpidl.log import logger
 from mpidl.modeling.handbuilt import fields
 from mpidl.modeling.handbuilt.disclosure import disclose_custom_layers
 from mpidl.modeling.handbuilt.layers import describe_network, find_layer_difference
@@ -23,6 +23,7 @@ from mpidl.nn import LOSSES, Layer, Loss, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec
 from mpidl.task.rounding import differs_only_by_rounding
 from mpidl.usercode.allowed import find_code
+from mpidl.usercode.code import explain
 from mpidl.usercode.copies import write_copies
 from mpidl.usercode.execution import public_name
 
@@ -106,8 +107,13 @@ class ModelDescriber:
             key = type(layer), folder
             if stored.is_custom and key not in self._sources:
                 self._sources[key] = None
-                with suppress(Exception):  # the class can still be passed to `load_model`
+                try:
                     self._sources[key] = _copy_source(*key)
+                except Exception as error:
+                    logger.notice(
+                        f"the source of {stored.class_name} is not saved, so load_model needs "
+                        f"that class: {explain(error)}"
+                    )
             layers.append(replace(stored, code=self._sources.get(key)))
         return replace(network, layers=tuple(layers))
 

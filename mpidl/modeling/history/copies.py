@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
 
-from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.ranges import spread_ranges
 from mpidl.data.storage.reader import Reader, SurveyReader
 from mpidl.errors import MpidlError
+from mpidl.log import logger
 
 MAX_BYTES = 16 << 20  # read limit per dataset for the overlap check
 MAX_SAMPLES = 10_000
@@ -56,7 +58,24 @@ def estimate_copies(training: Path, held_out: Path, *, by_label: bool = True) ->
         duplicates = sum(digest in seen for digest in _hash_samples(held | held_targets))
         share = duplicates / len(evaluated) if duplicates >= LEAST else 0.0
     whole = min(1.0, share * len(first) / len(trained))
-    return whole if whole > 0.01 else 0.0
+    if whole <= 0.01:
+        return 0.0
+    for name, field in first.manifest.fields.items():
+        if by_label and field.role == "label" and math.prod(field.shape) > MAX_COLUMNS:
+            logger.info(
+                f"the search for copies of training samples ignores the large label {name!r}"
+            )
+    return whole
+
+
+def is_too_large_to_compare(fields: Mapping[str, Field]) -> bool:
+    """Return whether `estimate_copies` cannot read enough samples with these fields."""
+    return _count_affordable(fields) < LEAST
+
+
+def _count_affordable(fields: Mapping[str, Field]) -> int:
+    size = sum(field.sample_bytes for field in fields.values() if field.role == "feature")
+    return min(MAX_SAMPLES, MAX_BYTES // max(size, 1))
 
 
 def _list_numeric(reader: Reader) -> set[tuple[str, str]]:
@@ -72,8 +91,7 @@ def _list_numeric(reader: Reader) -> set[tuple[str, str]]:
 def _read_samples(reader: Reader, labels: list[str]) -> tuple[Arrays, Arrays]:
     """Return the features and the `labels` of an evenly spaced subsample."""
     names = [name for name, field in reader.fields.items() if field.role == "feature"]
-    size = sum(reader.fields[name].sample_bytes for name in names)
-    most = min(MAX_SAMPLES, MAX_BYTES // max(size, 1))
+    most = _count_affordable(reader.fields)
     if not names or most < LEAST or len(reader) < LEAST:
         return {}, {}
     reader.select([*names, *labels])

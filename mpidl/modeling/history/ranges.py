@@ -37,11 +37,16 @@ class ColumnRanges(msgspec.Struct, frozen=True):
 NO_RANGES = ColumnRanges({})
 
 
-def _count_columns(field: FieldSpec) -> int:
+def count_table_columns(field: FieldSpec) -> int:
     """Return the columns of a table or of its windows; 0 for other fields."""
     count = field.shape[-1] if field.shape else 1
     is_table = len(field.shape) <= 1 or len(field.columns) == count
-    return count if is_table and count <= MAX_COLUMNS and not field.is_integer else 0
+    return count if is_table and not field.is_integer else 0
+
+
+def _count_columns(field: FieldSpec) -> int:
+    count = count_table_columns(field)
+    return count if count <= MAX_COLUMNS else 0
 
 
 def measure_ranges(task: Task, training: Reader | Mixture) -> ColumnRanges | None:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.log import logger
 from mpidl.usercode.code import explain
 
 Batch = Mapping[str, NDArray[Any]]  # inputs by name, (n, ...) each
@@ -105,17 +106,22 @@ def find_mismatch(
         Exception: The error of the original, if it fails on every probe.
     """
     failures = []
+    is_first_skipped = False  # the others have unusual sizes or values, which may be invalid
     for probe in probes:
         try:
             expected = np.array(original(probe.batch))
         except Exception as error:
             failures.append(error)
+            is_first_skipped |= probe is probes[0]
             continue
         if mismatch := _compare_probe(original, result, probe, expected, tolerance):
             return mismatch
         del expected  # before the next one is computed
     if failures and len(failures) == len(probes):
         raise failures[0]
+    if is_first_skipped:
+        cause = f"the model fails on it ({explain(failures[0])})"
+        logger.notice(f"the verification omits {probes[0].title}: {cause}")
     return ""
 
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.comm import launcher
 from mpidl.data.schema.grid import MAX_COORDINATE, FieldGrid, GridAxis, GridCoordinate
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import Axis
@@ -32,6 +34,7 @@ from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.described.slices import to_class_name
 from mpidl.data.storage.hdf5 import trusted_dataset
 from mpidl.errors import DataError, UnreadableError
+from mpidl.log import logger
 
 ATTRIBUTES = ("units", "calendar", "standard_name", "long_name", "axis", "positive")
 MAX_LISTED = 64  # names in the attribute `coordinates`
@@ -105,11 +108,20 @@ def read_xarray_grid(array: Any, read: Callable[[str], NDArray[Any]]) -> FieldGr
 
 
 def _is_usable(item: Any, *, is_dimension: bool) -> bool:
+    most = MAX_COORDINATE if item.dtype.kind in "biuf" else MAX_LABELS
+    if (item.size or 0) > most:
+        _note_large_coordinate(most)
     if item.dtype.kind in "biuf":
         fits = is_dimension or item.size <= MAX_COORDINATE  # all times are needed
         return bool(item.size and fits and item.dtype.itemsize <= 8)
     is_text = item.dtype.kind in "SUOT" and item.dtype.itemsize <= 4 * MAX_LABEL
     return bool(is_text and 0 < item.size <= MAX_LABELS)
+
+
+@lru_cache  # each field of each file has the coordinate
+def _note_large_coordinate(most: int) -> None:
+    if not launcher.rank():
+        logger.notice(f"a coordinate has over {most:,} values, so grids are not aligned by it")
 
 
 def build_field_grid(

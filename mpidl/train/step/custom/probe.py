@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -19,6 +18,7 @@ from mpidl.nn.torch.step.layer import TRAINING, StepModule
 from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import parse_result
 from mpidl.step import StepContext
+from mpidl.usercode.code import explain
 
 MAX_SAMPLES = 12
 PARAMETERS = 4  # the last ones, whose gradients take little of a backward pass
@@ -53,8 +53,12 @@ class SplitProbe:
             if context.is_root or layer.parameters.gathers_in_passes:
                 restore, is_dependent = layer.save_state(), False
                 layer.is_eager = True
-                with suppress(Exception, GatherPending):
+                try:
                     is_dependent = self._depends_on_split(size)
+                except GatherPending:
+                    pass
+                except Exception as error:
+                    logger.info(f"{_UNCHECKED} ({explain(error)})")
                 layer.is_eager = False
                 restore()
                 if is_dependent and context.is_root:
@@ -94,6 +98,10 @@ class SplitProbe:
                 yield sums
 
 
+_UNCHECKED = (
+    "cannot check whether the loss depends on the split into micro-batches, because training_step "
+    "fails on a few samples in evaluation mode"
+)
 _WARNING = (
     "the loss of training_step is not a mean over the samples: parts of a batch give another value "
     "or gradient than the whole. It is computed for each of {parts} micro-batches "
