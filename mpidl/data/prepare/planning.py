@@ -22,6 +22,7 @@ from mpidl.data.prepare.dated import find_thinning, select_samples
 from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
 from mpidl.data.prepare.split_choice import SplitChoice
+from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
@@ -312,7 +313,7 @@ class _Planner:
         notes = []
         if choice.pad is not None and not (source.sizes or self._earlier):
             notes.append("--pad has no effect: all samples have the same shape")
-        padded = [repr(name) for name in source.labels if name in source.sizes]
+        padded = [repr(name) for name in source.sizes if _is_numeric_label(source.fields[name])]
         if padded and choice.pad is not None and not math.isnan(choice.pad):
             notes.append(
                 f"--pad also fills the label {', '.join(padded)} with {choice.pad:g}, which counts "
@@ -355,3 +356,7 @@ def _select_rows(
         what = f"the options leave none of the {source.samples:,} samples of the files"
         raise DataError(what, option="--sel", remedy="select more samples")
     return subset(source, numbers)
+
+
+def _is_numeric_label(field: Field) -> bool:
+    return field.role == "label" and field.encoded != "text"

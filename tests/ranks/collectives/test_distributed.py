@@ -279,3 +279,10 @@ def test_send_takes_its_deprecated_keyword() -> None:
             dist.send(np.ones(1), to=1)
     else:
         assert dist.recv(np.zeros(1), 0) == 1
+
+
+@pytest.mark.parametrize("gather", [dist.gather, dist.all_gather])
+def test_a_gather_of_different_lengths(gather):
+    with pytest.raises(CollectiveError, match=r"7 from each.*4 from each") as caught:
+        gather(np.zeros(4 if dist.rank() else 7))
+    assert "all_gather_object" in caught.value.remedy
