@@ -15,9 +15,8 @@ from mpidl.task import Task
 from mpidl.task.classification import Classification, Multilabel
 from mpidl.task.regression import Regression
 
-WIDE = "wide_linear_models"
 MAX_LINEAR_INPUTS = 1024
-MAX_LINEAR_OUTPUTS = 128  # without `WIDE`; then also the limit on the input channels of fields
+MAX_LINEAR_OUTPUTS = 128  # before "0.12"; then also the limit on the input channels of fields
 MAX_LINEAR_WEIGHTS = 1 << 20  # each checkpoint stores those of a linear path
 MAX_WIDE_OUTPUTS = 1 << 18  # the sample of the training data then has 16 rows
 MAX_CLASS_SCORES = 1 << 22  # samples times classes
@@ -35,7 +34,7 @@ def find_output_limit(
         most = min(most, MAX_CLASS_SCORES // min(samples, MAX_SAMPLES))
     if outputs > most:
         return f"at most {most:,} outputs for these data, but there are {outputs:,}"
-    if not has_default(defaults, WIDE):
+    if not has_default(defaults, "wide_linear_models"):
         return f'defaults = "0.12" for over {MAX_LINEAR_OUTPUTS} outputs'
     return ""
 
@@ -46,7 +45,7 @@ def find_dense_obstacle(task: Task, manifest: Manifest, defaults: str | None) ->
         return "a regression or a classification of whole samples"
     inputs = sum(math.prod(field.shape) for field in task.spec.features)
     has_many_axes = any(sum(size > 1 for size in field.shape) > 2 for field in task.spec.features)
-    takes_tensors = has_default(defaults, WIDE) and isinstance(task, Regression)
+    takes_tensors = has_default(defaults, "wide_linear_models") and isinstance(task, Regression)
     for field in task.spec.features:
         is_image = len(field.shape) == 2 and manifest.fields[field.name].dtype == "uint8"
         if is_image or field.is_integer or (has_many_axes and not takes_tensors):
@@ -62,7 +61,7 @@ def find_dense_obstacle(task: Task, manifest: Manifest, defaults: str | None) ->
 
 def has_common_grid(task: Task, defaults: str | None) -> bool:
     """Return whether a regression has few inputs and targets at each point of one grid."""
-    is_wide = has_default(defaults, WIDE)
+    is_wide = has_default(defaults, "wide_linear_models")
     fewest_axes = 2 if is_wide else 3  # including the channels
     if not isinstance(task, Regression) or task.spec.apart or len(task.input_shape) < fewest_axes:
         return False

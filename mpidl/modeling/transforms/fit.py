@@ -24,7 +24,6 @@ from mpidl.modeling.baselines.fitting import list_row_samples, read_training_sam
 from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.modeling.baselines.linear_limits import (
     MAX_LINEAR_OUTPUTS,
-    WIDE,
     find_dense_obstacle,
     list_fit_limits,
 )
@@ -152,7 +151,7 @@ def _connects_all_points(config: Config, task: Task, manifest: Manifest) -> bool
     """Return whether the linear path of a field is dense, like its network and its baseline."""
     if config.model.name != "mlp" or CHANGE in config.transform_settings:
         return False
-    is_wide = has_default(config.defaults, WIDE)
+    is_wide = has_default(config.defaults, "wide_linear_models")
     return is_wide and not find_dense_obstacle(task, manifest, config.defaults)
 
 
