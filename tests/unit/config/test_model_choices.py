@@ -36,7 +36,8 @@ def model_of_fit(**given):
     [
         ((3, 3), "", "mlp"),
         ((6, 6), "", "mlp"),
-        ((3, 3, 3), "", "mlp"),
+        ((10, 3, 3), "", "mlp"),
+        ((6, 6), "--axes sample,y,x", "fno"),
         ((3, 3), "--axes sample,time,channel", "lstm"),
         ((12, 3), "", "lstm"),
     ],
@@ -51,7 +52,7 @@ def test_small_tensors_get_an_mlp(shape, options, name):
 
 
 @pytest.mark.core("unet-inputs0-outputs0")
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "inputs", "outputs"),
     [
@@ -114,7 +115,7 @@ SCANS = "scans --sample-per file --feature image --label mask --split 0.7,0.3 --
 
 
 @pytest.mark.core("shard-2-channels0-u1")
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("verb", "axes", "channels", "dtype"),
     [
@@ -185,3 +186,11 @@ def test_fit_starts_from_the_folder_of_a_run():
     first = mpidl.fit(x, x[:, 0], epochs=2, output="runs/0", verbose=False)
     second = mpidl.fit(x, x[:, 0], model={"weights": "runs/0"}, epochs=1, optim={"lr": 1e-12})
     np.testing.assert_allclose(second.predict(x), first.predict(x), atol=1e-6)
+
+
+@pytest.mark.parametrize(("outputs", "epochs"), [(128, 33), (129, 100)])
+def test_ramps_shorten_only_a_run_with_few_outputs(outputs, epochs):
+    x = np.random.default_rng(0).normal(size=(90, 1)).astype("f4")
+    shard_arrays({"x": x, "y": np.tile(abs(x), outputs)}, 80)
+    command("init data")
+    assert mpidl.load_config("run.toml").train.epochs == epochs
