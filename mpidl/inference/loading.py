@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from torch.nn.parameter import is_lazy
 
 from mpidl.backend import Ops
+from mpidl.comm import launcher
 from mpidl.config import ModelConfig
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files.weight_index import list_shards
@@ -129,7 +130,8 @@ def _read_tensors(
     """Yield the tensors of a file, under the `wanted` names if only a prefix differs."""
     for path in list_shards(weights):
         if path.suffix != SUFFIX:  # `locate_model` has checked the user's consent
-            state = read_state_dict(path, module, "--model-arg ")
+            compared = None if launcher.rank() else module  # only one rank warns
+            state = read_state_dict(path, compared, "--model-arg ")
             for name, new in match_state_names(state, wanted).items():
                 yield new, state.pop(name)
             continue

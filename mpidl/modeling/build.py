@@ -32,7 +32,7 @@ from mpidl.config.sync import add_warmup
 from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, DryRunError, ShapeError
-from mpidl.log import logger, route_messages
+from mpidl.log import logger, muted_warnings, route_messages
 from mpidl.modeling.custom_loss import load_parameters, parameter_layers
 from mpidl.modeling.python_state import align_construction, load_loss_state, load_python_state
 from mpidl.models import Split
@@ -604,7 +604,10 @@ def fill_model(model: Model, config: ModelConfig, access: DataAccess, context: C
         else:
             from mpidl.models.weights import load_weights
 
-            left = load_weights(model, weights, new_outputs=True, allow_pickle=config.allow_pickle)
+            with nullcontext() if context.is_root else muted_warnings():
+                left = load_weights(
+                    model, weights, new_outputs=True, allow_pickle=config.allow_pickle
+                )
     if left:
         from mpidl.models.weights.module import name_in_module
 

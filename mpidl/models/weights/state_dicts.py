@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mpidl.comm import launcher
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import write_value
@@ -67,8 +66,7 @@ def read_state_dict(path: Path, module: object = None, option: str = "model.") -
         with decrypted_path(path) as plain:
             content = torch.load(plain, map_location="cpu", weights_only=True)
         state = _choose_state_dict(content, path)
-        changed = _list_changed_arguments(content.get("hyper_parameters"), module)
-        if changed and not launcher.rank():
+        if changed := _list_changed_arguments(content.get("hyper_parameters"), module):
             options = " ".join(option + shlex.quote(argument) for argument in changed)
             logger.warning(
                 f"{path} was saved with other hyperparameters than the module has, so its "
