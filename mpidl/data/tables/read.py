@@ -363,7 +363,8 @@ def _describe_places(
             for row in np.flatnonzero(np.isinf(columns([name], 0, rows)[name]))[:1].tolist():
                 cell = table.file.whole().place(row), str(column(name)[row])
                 what = "which is infinite in float32"
-                return cell_error(cell, name, table.where, what, "correct or empty that cell")
+                error = cell_error(cell, name, table.where, what, "correct or empty that cell")
+                return error.replace(column=field)  # as for other sources
         return None
 
     lengths = table.file.lengths if sum(table.file.lengths) == rows else [rows]

@@ -183,7 +183,7 @@ def test_numbers_that_are_none(tmp_path: Path, context: Any) -> None:
         open_source([path])
     path = write(tmp_path / "a.parquet", arrow.table({"x": [1.0, 1e300], "y": [0, 1]}))
     source = open_source([path])  # 1e300 is infinity as float32
-    with raises(DataError, match="sample 1 .*NaN", column="features"):
+    with raises(DataError, match="row 1 .* column 'x'", column="features"):
         write_dataset(source, tmp_path / "set", WriteOptions(1), context, lambda count: None)
 
 
