@@ -44,6 +44,7 @@ FORMATS = {
             9: "0.9.0",
             10: "0.10.0",
             11: "0.11.0",
+            12: "0.12.0",
         },
     ),
     "checkpoint": Format(
@@ -76,7 +77,8 @@ FORMATS = {
     ),
     "sample origins": Format("`origins.bin` of a dataset", {1: "0.7.0"}),
     "writer record": Format(
-        "`writer.bin` and `.writing/*` of a dataset with commits", {1: "0.10.0", 2: "0.11.0"}
+        "`writer.bin` and `.writing/*` of a dataset with commits",
+        {1: "0.10.0", 2: "0.11.0", 3: "0.12.0"},
     ),
     "file event": Format("each line in `file-events/*` of a script's run", {1: "0.7.0"}),
     "job record": Format("the `*.json` of a submitted job, in `MPIDL_JOBS`", {1: "0.2.0"}),

@@ -20,6 +20,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from mpidl.data.schema.grids_file import GRIDS
 from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, NAME, Manifest, load_manifest
 from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
 from mpidl.data.storage.staged_copy import STATE, CopiedFile, CopyDescription, NodeCopy, copied_name
@@ -35,7 +36,7 @@ class Original(msgspec.Struct, frozen=True):
         place: Absolute folder or URL.
         names: File names at the source.
         files: The same files with their names in a copy, sizes and modification times.
-        small: Contents of the files that are copied up front: the manifest and its signature.
+        small: Contents of the files that are copied up front: the manifest, signature and grids.
     """
 
     place: str
@@ -68,6 +69,13 @@ def describe_original(place: str) -> Original:
         place = str(Path(place).absolute())
     source = open_file_source(place)
     small = {NAME: _read_small(source, NAME)}
+    for name in (SIGNATURE, GRIDS):
+        try:
+            small[name] = _read_small(source, name)
+        except UnreadableError:
+            raise
+        except DataError:
+            pass  # the code that needs such a file reports its absence
     manifest = parse_small(place, small)
     if manifest.in_place and is_remote(place):
         raise DataError(
@@ -76,12 +84,6 @@ def describe_original(place: str) -> Original:
             file=f"{place}/{NAME}",
             remedy="shard them with 'mpidl shard', and copy the result there",
         )
-    try:
-        small[SIGNATURE] = _read_small(source, SIGNATURE)
-    except UnreadableError:
-        raise
-    except DataError:
-        pass  # it is not signed, which is checked where it matters
     names = tuple(shard.file for shard in manifest.shards)
     files = tuple(
         CopiedFile(copied_name(index, name), *source.stat(name)) for index, name in enumerate(names)
@@ -102,16 +104,17 @@ def parse_small(place: str, small: dict[str, bytes]) -> Manifest:
     """Parse the possibly encrypted manifest of the dataset at a folder or URL.
 
     Args:
-        small: Contents of the manifest file by its name; used only if `place` is a URL.
+        small: See `Original`; used only if `place` is a URL.
     """
     if not is_remote(place):
         return load_manifest(place)
     with tempfile.TemporaryDirectory(prefix="mpidl-") as folder:
-        (Path(folder) / NAME).write_bytes(small[NAME])
+        for name, content in small.items():
+            (Path(folder) / name).write_bytes(content)
         try:
             return load_manifest(folder)
         except DataError as error:
-            url = f"{place}/{NAME}"
+            url = f"{place}/{Path(error.file).name or NAME}"
             raise error.replace(where=url, file=url) from error
 
 

@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import replace
 
 from mpidl.comm import codec
 from mpidl.data.prepare.fields import Tally
 from mpidl.data.schema.field import Count, Field
 from mpidl.data.schema.grid import StoredGrids
+from mpidl.data.schema.grids_file import count_large_values, without_large_coordinates
 from mpidl.data.schema.manifest import (
     MAX_MANIFEST_BYTES,
     Shard,
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
 DIRECT_VERSION = 2  # 0.10.0 would write an invalid manifest for shards without a SHA-256
+GRIDS_FILE_VERSION = 3  # 0.11.0 would drop the large coordinates
 Tallies = dict[str, Tally]
 WorkFile = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
 # The encoded values of each rank; an empty entry stands for the values of rank 0
@@ -43,6 +46,18 @@ class SampleSchema(msgspec.Struct, frozen=True):
     missing: bool
     grids: StoredGrids | None = None
     plan: ReadingPlan | None = None
+    has_grids_file: bool | UnsetType = UNSET
+
+    def with_grids_file(self) -> SampleSchema:
+        """Return a schema whose large coordinates, if it has any, are stored once."""
+        return replace(self, has_grids_file=True) if count_large_values(self.grids) else self
+
+    @property
+    def repeated_grids(self) -> StoredGrids | None:
+        """The grids as each shard and each record stores them."""
+        if self.grids and self.has_grids_file:
+            return without_large_coordinates(self.grids)
+        return self.grids
 
     @property
     def sample_bytes(self) -> int:
@@ -111,6 +126,7 @@ class WriterState(msgspec.Struct, frozen=True):
         next_shard: The number of the next file. No number is used twice.
         before_tail: The number of shards and their tallies, if further samples follow `values`.
         dropped: The files of a tail that was replaced, to be deleted after the manifest changes.
+        grids_sha256: As in `Manifest`.
     """
 
     generation: Count = 0
@@ -121,6 +137,7 @@ class WriterState(msgspec.Struct, frozen=True):
     values: RankValues = ()
     before_tail: tuple[Count, Tallies] | None = None
     dropped: tuple[Annotated[str, Meta(pattern=r"^shard-\d+\.h5\Z")], ...] = ()
+    grids_sha256: str | UnsetType = UNSET
 
 
 @retrying
@@ -128,9 +145,12 @@ def save_writer_record(
     path: Path, record: WriterState | CommitRecord, key: SealingKey | None
 ) -> None:
     """Replace a record durably. It contains its signature, so that one rename replaces both."""
+    version = DIRECT_VERSION if any(map(is_direct_shard, record.shards)) else STAMP_VERSION
+    if isinstance(record, WriterState) and record.schema and record.grids_sha256:
+        record = replace(record, schema=replace(record.schema, grids=record.schema.repeated_grids))
+        version = GRIDS_FILE_VERSION
     content = codec.pack(record)
     check_file_size(path, len(content), MAX_MANIFEST_BYTES * 99 // 100)  # room for sealing
     stored = SignedWriterRecord(content, hashlib.sha256(content).digest(), sign_record(content))
-    version = DIRECT_VERSION if any(map(is_direct_shard, record.shards)) else STAMP_VERSION
     with writing(path):
         write_sealed(path, msgspec.msgpack.encode(add_version(stored, version)), key)

@@ -103,8 +103,8 @@ class DirectLayout:
                 chunks = self._choose_chunks(name, rows) or None
                 array = file.create_dataset(name, (rows, *field.shape), field.dtype, chunks=chunks)
                 objects[name] = h5py.h5g.get_objinfo(array.id).objno[0]
-            if self.schema.grids is not None:
-                write_scales(file, fields, self.schema.grids.fields)
+            if grids := self.schema.repeated_grids:
+                write_scales(file, fields, grids.fields)
         return bytearray(memory.getvalue()), objects
 
     def describe(self, rows: int) -> ShardMetadata:

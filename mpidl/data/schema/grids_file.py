@@ -1,0 +1,66 @@
+"""The file in which `ShardWriter(coordinates_once=True)` stores the grids of a dataset.
+
+It is written once. The shards, the manifest and the writer's state repeat only the small
+coordinates; the last two also have the file's SHA-256, and get the whole grids when they are read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
+from mpidl.errors import UNDECODABLE, DataError
+from mpidl.files import check_file_size, read_limited, reading, sharedfs, writing
+from mpidl.files.decoding import decode_msgpack
+from mpidl.files.outages import retrying
+from mpidl.storage import unseal_bytes, write_sealed
+
+if TYPE_CHECKING:
+    from mpidl.storage import SealingKey
+
+GRIDS = "grids.bin"
+MAX_GRIDS_BYTES = 1 << 30
+MAX_REPEATED_VALUES = 1 << 14  # of a small coordinate
+_REMEDY = "restore this file, which has the coordinates; or pass the shard files to 'mpidl index'"
+
+
+def count_large_values(grids: StoredGrids | None) -> int:
+    """Return the number of values in the large coordinates."""
+    lengths = (coordinate.values.length for coordinate in (grids or NO_GRIDS).coordinates)
+    return sum(length for length in lengths if length > MAX_REPEATED_VALUES)
+
+
+def without_large_coordinates(grids: StoredGrids) -> StoredGrids:
+    """Return the part of the grids that the other files repeat."""
+    return grids.excerpt(grids.fields, MAX_REPEATED_VALUES)
+
+
+@retrying
+def save_grids_file(folder: Path, grids: StoredGrids, key: SealingKey | None) -> str:
+    """Write the file durably, and return the SHA-256 of its plaintext."""
+    path = folder / GRIDS
+    encoded = msgspec.msgpack.encode(grids)
+    check_file_size(path, len(encoded), MAX_GRIDS_BYTES * 99 // 100)  # room for sealing
+    with writing(path):
+        write_sealed(path, encoded, key)
+    return hashlib.sha256(encoded).hexdigest()
+
+
+@retrying
+def load_grids_file(folder: Path, digest: str) -> StoredGrids:
+    """Return the grids, or raise DataError unless the file has this SHA-256."""
+    path = folder / GRIDS
+    with reading(path, _REMEDY):
+        if not sharedfs.exists(path):
+            raise DataError("is missing", file=path, remedy=_REMEDY)
+        encoded = unseal_bytes(read_limited(path, MAX_GRIDS_BYTES), path)
+    if hashlib.sha256(encoded).hexdigest() != digest:
+        raise DataError("is damaged: it does not match its SHA-256", file=path, remedy=_REMEDY)
+    try:
+        return decode_msgpack(encoded, StoredGrids)
+    except UNDECODABLE as error:
+        raise DataError(f"is invalid: {error}", file=path, remedy=_REMEDY) from error

@@ -1,0 +1,75 @@
+"""`ShardWriter(coordinates_once=True)` changes the files, but not what readers get."""
+
+import h5py
+import numpy as np
+import pytest
+
+from mpidl.data import ShardWriter
+from mpidl.data.schema.grids_file import GRIDS, MAX_REPEATED_VALUES
+from mpidl.data.staging.store import describe_original, parse_small
+from mpidl.errors import DataError
+from mpidl.storage import Operation
+from tests.support.data.damage import flip_a_bit
+from tests.support.data.simulations import read_dataset
+from tests.support.raising import raises
+
+NODES = MAX_REPEATED_VALUES + 1
+
+
+def write(folder, commits=True, nodes=NODES, **options):
+    positions = np.random.default_rng(0).random(nodes)
+    with ShardWriter(folder, **options) as writer:
+        coordinates = {"px": ("node", positions), "variable": ["p", "t"]}
+        writer.describe(axes={"u": ("node", "variable")}, coordinates=coordinates)
+        for step in range(2):
+            writer.append_parts(u=np.outer(positions, [step, 2]))
+            if commits:
+                writer.commit(step=step)
+    return writer.manifest
+
+
+@pytest.mark.parametrize("direct", [False, True])
+@pytest.mark.parametrize(("commits", "first"), [(True, True), (False, True), (True, False)])
+def test_large_coordinates_are_in_one_file(tmp_path, monkeypatch, commits, first, direct):
+    monkeypatch.setattr("mpidl.data.prepare.growing.choice.DIRECT_BYTES", 1)
+    folder = tmp_path / "once"
+    expected = write(tmp_path / "usual", direct=direct)
+    write(folder, commits, direct=direct, coordinates_once=first)
+    written = write(folder, append=True, direct=direct, coordinates_once=not first)
+    arrays, manifest = read_dataset(folder)
+    assert manifest.grids == written.grids == expected.grids
+    assert expected.version < manifest.version == 12
+    np.testing.assert_array_equal(arrays["u"][2:], read_dataset(tmp_path / "usual")[0]["u"])
+    with h5py.File(folder / manifest.shards[-1].file) as file:
+        assert "variable" in file and "px" not in file
+    assert all((folder / name).stat().st_size < NODES for name in ("manifest.json", "writer.bin"))
+    before = (folder / GRIDS).stat().st_mtime_ns
+    write(folder, append=True)
+    assert (folder / GRIDS).stat().st_mtime_ns == before
+    assert parse_small("s3://data", describe_original(str(folder)).small).grids == expected.grids
+
+
+@pytest.mark.parametrize("damage", [flip_a_bit, lambda path: path.unlink()])
+def test_a_damaged_file_is_named(tmp_path, damage):
+    write(tmp_path / "flow", coordinates_once=True)
+    damage(tmp_path / "flow" / GRIDS)
+    for use in (read_dataset, lambda folder: write(folder, append=True)):
+        with raises(DataError, file=str(tmp_path / "flow" / GRIDS)):
+            use(tmp_path / "flow")
+    write(tmp_path / "flow", overwrite=True)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "once", "note"),
+    [
+        (NODES - 1, True, "has no effect"),
+        (NODES, False, ""),
+        (1 << 17, False, "coordinates_once=True"),
+        (1 << 17, True, ""),
+    ],
+)
+def test_the_notes(tmp_path, capsys, nodes, once, note):
+    with Operation():
+        write(tmp_path / "flow", nodes=nodes, coordinates_once=once)
+    printed = capsys.readouterr().err
+    assert note in printed and printed.count("note:") == bool(note)
