@@ -21,6 +21,7 @@ from mpidl.data.formats.merging import pair_sources
 from mpidl.data.prepare.dated import find_thinning, select_samples
 from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
+from mpidl.data.prepare.run_warnings import warn_of_trimming, warn_of_windows
 from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
@@ -257,13 +258,15 @@ class _Planner:
         with together(context, "selecting the samples"):
             steps = self.as_steps(source)
             is_kept = select_samples(steps, picks, self.where)
+            notes: list[str] = [*warn_of_trimming(steps)]
         if not self._choice.skip_empty:
-            return is_kept, []
+            return is_kept, notes
         numbers = np.flatnonzero(is_kept)
         is_kept[numbers] = find_filled(subset(steps, numbers), context)
         kind = "samples" if self._windows is None else "time steps, and their windows,"
         empty = len(numbers) - is_kept.sum()
-        return is_kept, [f"skipped {empty:,} of {len(numbers):,} {kind} that lack all values"]
+        notes.append(f"skipped {empty:,} of {len(numbers):,} {kind} that lack all values")
+        return is_kept, notes
 
     def select(self, source: Source, is_kept: NDArray[np.bool_] | None, notes: list[str]) -> Source:
         """Select the rows, and cut them into windows if they are a time series."""
@@ -289,9 +292,10 @@ class _Planner:
         is_consecutive = windows.frames > 1 or (windows.ahead and source.labels)
         if thinning and is_consecutive:
             windows = windows._replace(thinning=thinning, trained_step=0.0)
-        source = cut_series(
+        cut = cut_series(
             source, windows, self.where, labels=labels, selected=choice.rows, is_kept=is_kept
         )
+        source = cut.with_notes(warn_of_windows(self.as_steps(source), cut, choice.split.column))
         if (earlier := self._earlier) is None or self._by_position:
             return source
         return report_step(

@@ -237,7 +237,7 @@ def cut_series(
     firsts, notes = _find_first_steps(source, steps, used, (span, stride), where)
     if is_kept is not None:
         is_omitted = ~(is_kept if steps.rows is None else is_kept[steps.rows])
-        firsts = firsts[_count_within(np.flatnonzero(is_omitted), firsts, span) == 0]
+        firsts = firsts[count_within(np.flatnonzero(is_omitted), firsts, span) == 0]
     firsts = _apply_skips(source, steps, firsts, span, notes)
     if not len(firsts):
         what = f"the options leave no {span:,} consecutive steps, which a sample needs"
@@ -299,7 +299,7 @@ def _order_used_steps(source: Source, windows: Windows, where: str) -> Steps:
 def _warn_of_short_steps(ordered: WindowPlaces, firsts: Indices, span: int) -> list[str]:
     assert ordered.times is not None
     short = find_short_steps(ordered.times, ordered.stops)
-    count = np.count_nonzero(_count_within(short, firsts + 1, span - 1))
+    count = np.count_nonzero(count_within(short, firsts + 1, span - 1))
     if not count:
         return []
     fraction = (ordered.times[short] - ordered.times[short - 1]).min() / ordered.interval
@@ -310,7 +310,7 @@ def _warn_of_short_steps(ordered: WindowPlaces, firsts: Indices, span: int) -> l
     return [WarningText(text)]
 
 
-def _count_within(marked: Indices, firsts: Indices, length: int) -> Indices:
+def count_within(marked: Indices, firsts: Indices, length: int) -> Indices:
     """Return how many of the ascending steps `marked` each range of this length contains."""
     return marked.searchsorted(firsts + length) - marked.searchsorted(firsts)
 
@@ -321,7 +321,7 @@ def _apply_skips(
     """Drop the windows across missing steps if the plan says so, and report them in `notes`."""
     if steps.skips is None:
         return firsts
-    is_broken = _count_within(steps.skips, firsts + 1, span - 1) > 0
+    is_broken = count_within(steps.skips, firsts + 1, span - 1) > 0
     count = f"{is_broken.sum():,} of {len(firsts):,} windows"
     if source.plan is not None and source.plan.skips_gaps:
         notes += [f"skipped {count}, which span missing time steps"] * bool(is_broken.any())

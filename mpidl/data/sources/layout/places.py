@@ -17,6 +17,10 @@ from mpidl.errors import DataError
 TRAJECTORY = "trajectory"
 PLACE_NAMES = ("file", "group", "row", TRAJECTORY)  # usable like columns, as in --group
 _ID = re.compile(r"(?i)(.*[_.])?(u?u?ids?|keys?|names?)")
+_RUN = re.compile(
+    r"(?i)i?(run|sim|simulation|member|traj|trajectory|realization|experiment|episode)"
+    r"[ _]?(id|no|number|index)?"
+)
 
 
 @dataclass(frozen=True)
@@ -99,6 +103,11 @@ class SourcePlaces:
         block = blocks.locate(numbers).blocks
         earlier = np.cumsum(blocks.rows.values) - blocks.rows.values
         return earlier[block] + (numbers - blocks.starts[block]) // blocks.steps.values[block]
+
+
+def is_run_name(name: str) -> bool:
+    """Return whether a column has a name such as "run" or "sim_id". Only messages depend on it."""
+    return _RUN.fullmatch(name) is not None
 
 
 def is_id_name(name: str) -> bool:

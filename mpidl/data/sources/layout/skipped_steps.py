@@ -24,7 +24,7 @@ def find_skips(times: NDArray[Any], stops: Indices) -> Indices:
         times: Ascending within each run of steps.
         stops: The end of each run.
     """
-    if not (usual := _regular_interval(times, stops)):
+    if not (usual := regular_interval(times, stops)):
         return np.empty(0, np.int64)
     counted = np.diff(_without_days_off((times - times.min()) / usual))
     return np.flatnonzero(_is_inside(times, stops) & (counted > SKIP)) + 1
@@ -55,7 +55,7 @@ def select_missing_rows(
 
 def find_short_steps(times: NDArray[Any], stops: Indices) -> Indices:
     """Like `find_skips`, for the steps that follow too short an interval."""
-    if not (usual := _regular_interval(times, stops)):
+    if not (usual := regular_interval(times, stops)):
         return np.empty(0, np.int64)
     intervals = np.diff(times.astype(np.float64))
     is_short = (intervals > 0) & (intervals <= usual / TOLERANCE)
@@ -73,7 +73,7 @@ def _is_inside(times: NDArray[Any], stops: Indices) -> NDArray[np.bool_]:
     return ~np.isin(np.arange(1, len(times)), stops)
 
 
-def _regular_interval(times: NDArray[Any], stops: Indices) -> float:
+def regular_interval(times: NDArray[Any], stops: Indices) -> float:
     """Return the usual interval if most intervals are about equal to it, or else 0."""
     usual = usual_interval(times, stops)
     intervals = np.diff(times.astype(np.float64))[_is_inside(times, stops)]

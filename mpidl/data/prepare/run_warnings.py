@@ -1,0 +1,135 @@
+"""Warns if windows or selections treat several runs as one series, or have unequal lead times."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from mpidl.data.prepare.dated import find_times, select_samples
+from mpidl.data.schema.manifest import NAME
+from mpidl.data.schema.plan import OPEN
+from mpidl.data.schema.plan_options import write_option
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.layout.places import WindowPlaces, is_run_name
+from mpidl.data.sources.layout.skipped_steps import regular_interval
+from mpidl.data.sources.series_windows import count_within
+from mpidl.data.sources.source import Source, WindowedSeries, read_keys
+from mpidl.errors import DataError
+from mpidl.log import WarningText
+
+MIN_RUN_STEPS = 3  # on average; shuffled rows ascend for 2 steps
+INTERLEAVED = 0.25  # the fraction of the steps at which interleaved runs alternate, at least
+MAX_LEAD_RATIO = 2.0  # between the 95th and the 5th percentile
+
+
+def _read_run_columns(steps: Source, *given: str) -> Iterator[tuple[str, Indices]]:
+    """Yield the columns `given`, and those that are named like a run, with a code for each row."""
+    ids = steps.places.ids if steps.places else ()
+    named = filter(is_run_name, [*ids, *steps.fields, *(steps.plan or OPEN).columns])
+    for name in dict.fromkeys(filter(None, [*given, *named])):
+        with suppress(KeyError, DataError):
+            distinct, codes = np.unique(read_keys(steps, name), return_inverse=True)
+            if codes.shape == (steps.samples,) and 1 < len(distinct) <= steps.samples // 2:
+                yield name, codes
+
+
+def _number_stretches(times: np.ndarray) -> Indices:
+    """Number the stretches of rows in which time ascends; all 0 if they are too short for runs."""
+    stretches = np.cumsum(np.append(False, times[1:] < times[:-1]))
+    return stretches if (stretches[-1] + 1) * MIN_RUN_STEPS <= len(times) else 0 * stretches
+
+
+def warn_of_windows(steps: Source, windows: Source, group: str) -> list[WarningText]:
+    """Return the warnings about the result of `cut_series`; `group` is the value of --group."""
+    ordered = windows.places.windows if windows.places else None
+    if windows.places is None or ordered is None or (cut := windows.cut) is None:
+        return []
+    text = _describe_mixing(steps, ordered, cut, group)
+    text = text or _describe_leads(steps, ordered, cut, is_dated=bool(windows.places.calendar))
+    return [WarningText(text)] if text else []
+
+
+def _describe_mixing(steps: Source, ordered: WindowPlaces, cut: WindowedSeries, group: str) -> str:
+    runs = {name: codes[ordered.numbers] for name, codes in _read_run_columns(steps, group)}
+    if ordered.times is not None and not regular_interval(ordered.times, ordered.stops):
+        rows = np.argsort(ordered.numbers)
+        series = np.cumsum(np.append(False, np.diff(ordered.times) < 0))
+        rows = rows[np.argsort(series[rows], kind="stable")]
+        runs[""] = _number_stretches(ordered.times[rows])[np.argsort(rows)]
+    for name, codes in runs.items():
+        changes = np.setdiff1d(np.flatnonzero(np.diff(codes)) + 1, ordered.stops)
+        count = np.count_nonzero(count_within(changes, cut.firsts + 1, cut.span - 1))
+        # Other groups, such as years, may follow each other within one series.
+        is_interleaved = len(changes) > max(INTERLEAVED * len(codes), codes.max())
+        if count and (is_interleaved or is_run_name(name)):
+            what = f"different values of {name!r}" if name else "stretches whose times overlap"
+            return (
+                f"{count:,} of {len(cut.firsts):,} windows join steps from {what}; if these are "
+                "separate runs, name the field that identifies them: "
+                + write_option("--read", name or "NAME", "series")
+            )
+    return ""
+
+
+def _describe_leads(
+    steps: Source, ordered: WindowPlaces, cut: WindowedSeries, *, is_dated: bool
+) -> str:
+    times = ordered.times
+    if times is None or (is_dated and regular_interval(times, ordered.stops)):
+        return ""  # weekends are no fault, and other exceptions have their own warnings
+    firsts = cut.firsts
+    if ordered.skips is not None:
+        firsts = firsts[count_within(ordered.skips, firsts + 1, cut.span - 1) == 0]
+    starts = firsts if ordered.ahead is None else firsts + cut.frames - 1
+    leads = times[firsts + cut.span - 1] - times[starts]
+    low, high = np.quantile(leads, [0.05, 0.95]) if len(leads) else (0, 0)
+    if not high > MAX_LEAD_RATIO * low > 0:
+        return ""
+    for name, field in steps.fields.items():
+        if field.role == "feature" and not field.shape:
+            values = steps.read_field(name, 0, steps.samples)[ordered.numbers[starts]]
+            if np.allclose(values, leads, rtol=0.25, atol=0):
+                return ""  # the model gets the lead time
+    return (
+        f"the lead times of the windows range from {leads.min():.3g} to {leads.max():.3g}"
+        f"{' s' * is_dated}, but a model takes them for equal; store the lead time as a field and "
+        "add it with --feature, or select a period of similar steps with --sel time=FROM:TO"
+    )
+
+
+def _find_runs(steps: Source) -> Indices:
+    """Return a code for the run of each row."""
+    series = (steps.plan or OPEN).series
+    given = list(series.by) if series else []
+    if steps.places and Path(steps.places.blocks.paths[0], NAME).exists():
+        given.append("file")
+    columns = [codes for _, codes in _read_run_columns(steps, *given)]
+    if columns:
+        return np.unique(columns, axis=1, return_inverse=True)[1].ravel()
+    with suppress(DataError):
+        if times := find_times(steps, ""):
+            return _number_stretches(times.values)
+    return np.zeros(steps.samples, np.int64)
+
+
+def warn_of_trimming(steps: Source) -> Iterator[WarningText]:
+    """Yield a warning for a selection such as `--isel time=5:` that trims only some runs."""
+    for pick in (steps.plan or OPEN).picks:
+        if pick.length or not pick.by_position or pick.dimension == "sample":
+            continue
+        bounds = pick.text if "," in pick.text else ":".join(pick.text.split(":")[:2])
+        with suppress(DataError):  # a negative stride leaves an empty range
+            is_kept = select_samples(steps, [replace(pick, text=bounds)], "")
+            runs = _find_runs(steps)
+            kept = np.bincount(runs, is_kept)
+            trimmed = np.count_nonzero((kept > 0) & (kept < np.bincount(runs)))
+            if 0 < trimmed < len(kept):
+                yield WarningText(
+                    f"{pick.written} counts through all {len(kept):,} runs together, so it trims "
+                    f"only {trimmed:,} of them; to trim each run, select by value with "
+                    f"--sel {pick.dimension}=FROM:TO"
+                )
