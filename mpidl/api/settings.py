@@ -260,7 +260,8 @@ def choose_settings(
     features, labels = ((entry,) if isinstance(entry, str) else tuple(entry) for entry in names)
     task, model = (str(given.get(name, {}).get("name", "")) for name in ("task", "model"))
     wish = DataWish(task or AUTO, features, labels, ranks, joins=not is_code(model))
-    wish = replace(wish, has_any_space=asks_for_all_space(given))
+    staggered = has_default(given.get("defaults"), "staggered_axes")
+    wish = replace(wish, has_any_space=asks_for_all_space(given), staggered=staggered)
 
     def inspect_data(wish: DataWish) -> Facts:
         if manifest is None:

@@ -48,7 +48,7 @@ from mpidl.modeling.build import (
 from mpidl.modeling.custom_loss import (
     parameter_layers,
 )
-from mpidl.modeling.fields.former_axes import warn_of_former_axes
+from mpidl.modeling.fields.former_axes import warn_of_former_axes, warn_of_staggered_axes
 from mpidl.modeling.inputs import Inputs, choose_task, read_learned_grids
 from mpidl.modeling.matching import (
     Levels,
@@ -413,6 +413,8 @@ def _build_standard_model(
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
+        if context.is_root:
+            warn_of_staggered_axes(config, reader.manifest)
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )

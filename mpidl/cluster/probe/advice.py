@@ -350,7 +350,8 @@ def check_file_system(folder: FileSystem) -> Finding:
     if folder.use == "data" and folder.stripes == 1:
         advice = (
             "one stripe suits shards; stripe the run directory, since all ranks write one "
-            f"checkpoint file: lfs setstripe --stripe-count 8 FOLDER ({PAGE})"
+            "checkpoint file, unless its layout is progressive: "
+            f"lfs setstripe --stripe-count 8 FOLDER ({PAGE})"
         )
         return Finding(folder.use, value, "note", advice)
     return Finding(folder.use, value)

@@ -19,6 +19,7 @@ from mpidl.data.schema.field import Field, is_cut, is_one_hot
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.sources.grids.space import name_space
+from mpidl.data.sources.grids.staggering import advise_on_faces
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader, SurveyReader
 from mpidl.errors import ConfigError, DataError
@@ -92,6 +93,7 @@ class DataWish:
             instead take each field separately.
         uses_axis_names: If False, only the shapes of labeled data count, as in release 0.6.0.
         has_any_space: Whether the run will have `data.spatial_axes = "all"`.
+        staggered: See `name_space`.
     """
 
     task: str = AUTO
@@ -101,6 +103,7 @@ class DataWish:
     joins: bool = True
     uses_axis_names: bool = True
     has_any_space: bool = False
+    staggered: bool = True
 
 
 @dataclass(frozen=True)
@@ -200,17 +203,18 @@ def read_manifest(
     named = {}
     if wish.has_any_space and wish.uses_axis_names:
         others = {name: field for name, field in manifest.fields.items() if name not in features}
-        named = name_space(manifest, features | others)
+        named = name_space(manifest, features | others, staggered=wish.staggered)
     features = {name: named.get(name, field) for name, field in features.items()}
     if wish.task == AUTO and not wish.labels and _are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")
     labels = _labels(manifest, wish, features, where)
     view = view_fields(manifest, features, labels, named, joins=wish.joins, task=wish.task)
     features, labels = view.features, view.labels
+    advice = advise_on_faces(manifest, features | labels)
     if wish.joins and wish.task != "rollout":  # a rollout places its fields on one grid itself
-        _check_joinable(features, "feature", where, view.layout)
+        _check_joinable(features, "feature", where, view.layout, advice)
     if labels:
-        _check_joinable(labels, "label", where, view.layout)
+        _check_joinable(labels, "label", where, view.layout, advice)
     if wish.task == AUTO and [is_one_hot(field) for field in labels.values()] == [True]:
         wish = replace(wish, task="classification")
     task = TaskConfig.read({"name": wish.task}, Place()).decide(AUTO, features, labels)[0]
@@ -308,15 +312,17 @@ def _labels(
     return labels
 
 
-def _check_joinable(fields: Mapping[str, Field], role: str, where: str, layout: str | None) -> None:
+def _check_joinable(
+    fields: Mapping[str, Field], role: str, where: str, layout: str | None, advice: str
+) -> None:
     """Check that the fields can be concatenated along their channels."""
     try:
         join_shapes([as_grid(field).shape for field in fields.values()], layout or "image")
     except DataError as error:
-        raise error.replace(
-            file=where,
-            remedy=MessageText(f"name one of {', '.join(fields)} with ", Option(f"--{role}")),
-        ) from None
+        remedy = MessageText(f"name one of {', '.join(fields)} with ", Option(f"--{role}"))
+        if advice:
+            remedy = MessageText(f"{advice}; or ", remedy)
+        raise error.replace(file=where, remedy=remedy) from None
 
 
 def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Facts:

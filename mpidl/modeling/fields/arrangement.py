@@ -11,6 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from mpidl.config import Config
+from mpidl.config.defaults import has_default
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes
 from mpidl.data.schema.field import Field, Statistics, is_cut
 from mpidl.data.schema.manifest import Manifest
@@ -94,7 +95,7 @@ def rename_axes(
     """Return a run's fields with the meanings that `data.spatial_axes` gives their axes."""
     if not has_any_space(config) or takes_channels_first(config):
         return dict(fields)
-    named = name_space(manifest, fields)
+    named = name_space(manifest, fields, staggered=has_default(config.defaults, "staggered_axes"))
     has_volumes = any(count_space(field) > 2 for field in named.values())
     if has_volumes and config.model.chosen.samples == "image" and not is_code(config.model.name):
         return dict(fields)  # such a model can only take a volume as a stack of maps

@@ -1,15 +1,19 @@
-"""Warns a run without `data.spatial_axes` if it misreads the channels of a field."""
+"""Warns a run with earlier defaults if it misreads the axes of a field."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
+from mpidl.config import Config
+from mpidl.config.defaults import has_default
 from mpidl.data.schema.axes import FieldAxes, channel_shape
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, Shape
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.sources.grids.space import count_space, name_space
 from mpidl.log import logger
+from mpidl.modeling.fields.arrangement import has_any_space
 from mpidl.modeling.fields.levels import read_manifest_levels
+from mpidl.modeling.inputs import choose_model_fields
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
 
@@ -34,6 +38,34 @@ def warn_of_former_axes(task: Task, manifest: Manifest) -> None:
         if problem := problem or _compare_axes(task, specs[name], field):
             logger.warning(f"{problem}\n  what to do: {REMEDY}")
             return
+
+
+def warn_of_staggered_axes(config: Config, manifest: Manifest) -> None:
+    """Log a warning if the default "staggered_axes" would arrange a run's fields differently."""
+    if not has_any_space(config) or has_default(config.defaults, "staggered_axes"):
+        return
+    features, labels = choose_model_fields(manifest, config)
+    fields = {name: manifest.fields[name] for name in features | labels}
+    former = _order_space(fields, name_space(manifest, fields))
+    matched = _order_space(fields, name_space(manifest, fields, staggered=True))
+    if names := [repr(name) for name in fields if former[name] != matched[name]]:
+        logger.warning(
+            "the fields name their axes differently, as on a staggered grid, so the axes of "
+            f"{', '.join(names)} are transposed or taken for channels\n  what to do: begin a new "
+            'run with defaults = "0.12", which matches such axes by position'
+        )
+
+
+def _order_space(fields: Mapping[str, Field], named: Mapping[str, Field]) -> dict[str, Shape]:
+    """Return the stored axes of each field that are space, in the order of the model."""
+    orders = {name: tuple(range(len(field.shape))) for name, field in fields.items()}
+    first = None
+    for name, field in named.items():
+        axes = FieldAxes(field.shape, field.axis_names or ())
+        if first is None and axes.space:
+            first = axes
+        orders[name] = axes.aligned_with(first or axes).spatial_axes
+    return orders
 
 
 def _list_space(task: Task, spec: FieldSpec) -> tuple[int, ...]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from itertools import product
 from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
@@ -20,7 +21,8 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, GridAxis
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, Axis
-from mpidl.data.sources.axes import CELLS, SAID
+from mpidl.data.sources.axes import CELLS, NAMES, SAID
+from mpidl.data.sources.grids.staggering import find_staggered_directions
 
 _Meaning = Axis | Literal["class"]
 _CHANNELS = re.compile(
@@ -62,7 +64,7 @@ def _lists_points(name: str) -> bool:
     return any(word in CELLS or _POINTS.fullmatch(word) for word in (name, _AFFIXES.sub("", name)))
 
 
-def _read_axes(manifest: Manifest, name: str) -> list[_NamedAxis]:
+def _read_axes(manifest: Manifest, name: str, directions: Mapping[str, str]) -> list[_NamedAxis]:
     field = manifest.fields[name]
     stored: list[_Meaning] = list(field.axis_names or ()) or ["other" for _ in field.shape]
     grid = (manifest.grids or NO_GRIDS).fields.get(name, NO_GRID)
@@ -74,6 +76,13 @@ def _read_axes(manifest: Manifest, name: str) -> list[_NamedAxis]:
     origin = str((field.reference or {}).get(PAST, name))
     if (manifest.plan or OPEN).array(origin).why == SAID:  # --axes outranks the dimensions
         return list(map(_NamedAxis, names, stored))
+    is_section = False
+    for number, word in enumerate(names):
+        if direction := directions.get(word):
+            names[number] = direction
+            stored[number] = NAMES.get(direction, "other")
+            dimensions[number] = GridAxis(direction, field.shape[number])
+            is_section |= stored[number] in MAP_AXES
     is_map = {*MAP_AXES} <= {*stored}
     has_levels = is_map or any(map(_lists_points, names))
     has_channels = any(map(_CHANNELS.fullmatch, names))
@@ -84,7 +93,7 @@ def _read_axes(manifest: Manifest, name: str) -> list[_NamedAxis]:
             axes.append(_NamedAxis(word, "channel"))
         elif is_map and meaning == "other" and _lists_points(word):
             axes.append(_NamedAxis(word, "channel"))  # such as the members of an ensemble
-        elif is_level and (has_channels or meaning == "other"):
+        elif is_level and (has_channels or is_section or meaning == "other"):
             axes.append(_NamedAxis(word, "other"))  # the depth of a column or a cross section
         else:
             axes.append(_NamedAxis(word, meaning, dimension.size))
@@ -134,7 +143,21 @@ def _choose_meanings(space: list[_NamedAxis]) -> list[_Meaning]:
     return meanings[-len(space) :]
 
 
-def _match_space(space: list[_NamedAxis], first: list[_NamedAxis]) -> list[_Meaning]:
+def _match_by_position(space: list[_NamedAxis], first: list[_NamedAxis]) -> list[_Meaning]:
+    """Pair the axes that share a name or a direction, and then all others in their order."""
+    free = dict(enumerate(_choose_meanings(first)))
+    paired = {}
+    for (ours, axis), (theirs, other) in product(enumerate(space), enumerate(first)):
+        is_same = axis.name == other.name != "" or axis.meaning == other.meaning != "other"
+        if is_same and ours not in paired and theirs in free:
+            paired[ours] = free.pop(theirs)
+    rest = iter(free.values())
+    return [paired.get(number) or next(rest) for number in range(len(space))]
+
+
+def _match_space(
+    space: list[_NamedAxis], first: list[_NamedAxis], *, staggered: bool
+) -> list[_Meaning]:
     """Return the meanings of spatial axes; an axis that `first` has too gets the same meaning."""
     by_name = [axis.name for axis in space], [axis.name for axis in first]
     by_meaning = [axis.meaning for axis in space], [axis.meaning for axis in first]
@@ -142,20 +165,26 @@ def _match_space(space: list[_NamedAxis], first: list[_NamedAxis]) -> list[_Mean
         if len({*ours}) == len(ours) and sorted(ours) == sorted(theirs):
             chosen = dict(zip(theirs, _choose_meanings(first), strict=True))
             return [chosen[key] for key in ours]
+    if staggered and len(space) == len(first):
+        return _match_by_position(space, first)
     return _choose_meanings(space)
 
 
-def name_space(manifest: Manifest, fields: Mapping[str, Field]) -> dict[str, Field]:
+def name_space(
+    manifest: Manifest, fields: Mapping[str, Field], *, staggered: bool = False
+) -> dict[str, Field]:
     """Return the fields to which the rule applies, with the `axis_names` that it gives them.
 
     Args:
         fields: The features and then the labels of a run.
+        staggered: Whether the run has the default "staggered_axes".
     """
+    directions = find_staggered_directions(manifest) if staggered else {}
     read = {}
     for name, field in fields.items():
         is_tokens = field.role == "feature" and field.classes
         if not (field.ragged or is_tokens):
-            read[name] = _read_axes(manifest, name)
+            read[name] = _read_axes(manifest, name, directions)
     read = _settle_unknown(read)
     first = _find_grid(read)
     shared = {axis.name for axis in first} - {""}
@@ -163,7 +192,7 @@ def name_space(manifest: Manifest, fields: Mapping[str, Field]) -> dict[str, Fie
     for name, axes in read.items():
         space = [axis for axis in axes if axis.is_space]
         if _has_space(axes) or any(axis.name in shared for axis in space):
-            spatial = iter(_match_space(space, first))
+            spatial = iter(_match_space(space, first, staggered=staggered))
             meanings = tuple(next(spatial) if axis.is_space else axis.meaning for axis in axes)
         elif any(axis.meaning == "channel" for axis in axes):
             meanings = tuple(axis.meaning for axis in axes)
@@ -182,4 +211,5 @@ def count_space(field: Field) -> int:
 
 def is_unstructured(manifest: Manifest, name: str) -> bool:
     """Return whether a field's points are nodes, cells or stations, which have no neighbors."""
-    return any(axis.is_space and _lists_points(axis.name) for axis in _read_axes(manifest, name))
+    axes = _read_axes(manifest, name, {})
+    return any(axis.is_space and _lists_points(axis.name) for axis in axes)
