@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import shlex
 import tomllib
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -19,7 +20,7 @@ from msgspec import UNSET, Meta, structs
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
 from mpidl.data.custom.names import is_custom_dataset
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.files import check_folder, refuse_existing, write_file
 from mpidl.log import WarningText, logger, route_notes
 from mpidl.options import OneOf
@@ -90,6 +91,7 @@ class InitCommand(Command, frozen=True):
         _check_arguments(self)
         if self.is_pretrained:
             return _write_pretrained(self)
+        warnings = _warn_of_scales(self)
         if is_code(self.model):
             return _write_custom(self)
         notes: list[str] = []
@@ -113,7 +115,7 @@ class InitCommand(Command, frozen=True):
             "ranks": suggestion.ranks,
             "command": command,
             "settings": settings,
-            "notes": notes,
+            "notes": warnings + notes,
         }
 
 
@@ -158,6 +160,29 @@ def _reject_folds(folder: Path) -> None:
         what = f"holds {len(folds)} splits, but none is named 'train'"
         remedy = f"assign them, as in: mpidl init {' '.join(folds[:-1])} --validation {folds[-1]}"
         raise DataError(what, file=folder, remedy=remedy)
+
+
+def _warn_of_scales(args: InitCommand) -> list[str]:
+    """Log the warnings about outliers at once, since these may make a later step fail."""
+    from mpidl.data.prepare.outliers import list_scale_warnings
+    from mpidl.data.storage.reader import SurveyReader
+    from mpidl.storage.journal import list_split_folders
+
+    warnings: list[str] = []
+    given = filter(None, (*args.data, args.validation, args.test))
+    for folder in (split for path in given for split in list_split_folders(path) or [path]):
+        # Later steps report an unusable dataset, and choose transforms for the inputs of a table.
+        with suppress(MpidlError), SurveyReader(folder, verify=False) as reader:
+            fields = reader.fields.items()
+            features = args.feature or [
+                n for n, f in fields if f.role == "feature" and not f.columns
+            ]
+            labels = args.label or [n for n, f in fields if f.role == "label"]
+            names = [name for name in reader.fields if name in (*features, *labels)]
+            warnings += list_scale_warnings(reader, names)
+    for text in warnings:
+        logger.warning(text)
+    return warnings
 
 
 def _write_custom(args: InitCommand) -> JsonObject:

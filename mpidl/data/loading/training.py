@@ -19,7 +19,7 @@ from mpidl.data.loading.drawing import Strata, apportion
 from mpidl.data.loading.sampler import WINDOWS_HELD, LaneSampler, grown_steps, window_steps
 from mpidl.data.loading.validate import CORRECT_SOURCE
 from mpidl.data.schema.axes import channels_of
-from mpidl.data.schema.field import Field, Statistics
+from mpidl.data.schema.field import Field, Statistics, has_overflowed
 from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.mixture import Mixture
@@ -226,7 +226,7 @@ def open_training(
 def _lacks_statistics(field: Field) -> bool:
     """Return whether the field is a continuous label without statistics."""
     is_real = field.role == "label" and field.dtype.startswith("float")
-    return is_real and field.statistics is None and not field.ragged
+    return is_real and field.statistics is None and not (field.ragged or has_overflowed(field))
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -65,7 +66,7 @@ def select_samples(source: Source, picks: Sequence[AxisPick], where: str) -> NDA
 def find_thinning(source: Source, *, has_trajectories: bool) -> tuple[int, int] | None:
     """Return the offset and the stride of a selection such as `--isel time=9::6`: here (3, 6)."""
     for pick in (source.plan or OPEN).picks:
-        if has_trajectories and pick.dimension == "sample":
+        if "," in pick.text or (has_trajectories and pick.dimension == "sample"):
             continue
         if pick.by_position and not pick.length and pick.text.count(":") == 2:
             positions, _ = find_positions(pick, SelectableDimension(source.samples), "")
@@ -89,7 +90,7 @@ def _find_dimension(source: Source, pick: AxisPick, where: str) -> SelectableDim
             option=pick.option,
             remedy="name one of these, or time; --axes names the axes of arrays",
         )
-    return dimension
+    return replace(dimension, has_samples=True)
 
 
 def _find_dates(source: Source, name: str, where: str) -> SelectableDimension | None:

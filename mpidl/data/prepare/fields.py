@@ -19,6 +19,7 @@ from mpidl.data.schema.field import (
     LevelMoments,
     Shape,
     Statistics,
+    has_overflowed,
     is_one_hot,
     plain_name,
 )
@@ -234,6 +235,7 @@ def complete_fields(
     optional: Collection[str] = (),
     label_columns: Sequence[str] = (),
     is_split: bool = False,
+    allows_overflow: bool = False,
 ) -> dict[str, Field]:
     """Return the fields with class counts and statistics, merged from the scans of all ranks.
 
@@ -246,6 +248,7 @@ def complete_fields(
             gets the role "other" instead of causing an error.
         label_columns: The table columns of the field "label", by which messages refer to it.
         is_split: Whether the caller will call `note_values` for all splits together.
+        allows_overflow: Omit statistics that overflow, instead of raising an error.
 
     Raises:
         DataError: Labels cannot be classes, or values are too large for statistics.
@@ -275,6 +278,12 @@ def complete_fields(
         counted = [tally for tally in tallies if tally.segments]
         if counted:
             field = _with_statistics(shown, field, counted, missing=missing)
+            if has_overflowed(field) and not allows_overflow:
+                raise DataError(
+                    f"computing the standard deviation of {shown!r} overflows: it exceeds float64",
+                    column=shown,
+                    remedy="scale the field, repair its largest values, or omit their samples",
+                )
         if not (counted and missing):
             field = msgspec.structs.replace(field, fill=None)
         completed[name] = field
@@ -302,7 +311,7 @@ def note_values(
             if counted := [part[name] for part in parts if part[name].segments]:
                 tallies += counted
                 by_split[split] = _list_segments(counted)
-        if not tallies:
+        if not tallies or has_overflowed(field):
             continue
         shown = name_in_source(name, label_columns)
         moments = [each for segments in by_split.values() for each in segments]
@@ -376,15 +385,14 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
     if not np.isfinite(extent).all():
         raise DataError(f"{name!r} holds infinities", column=name, remedy="repair these values")
     statistics = statistics_of(moments, field.shape)
-    if not statistics.is_finite:
-        raise DataError(
-            f"computing the standard deviation of {name!r} overflows: it is beyond float64",
-            column=name,
-            remedy="scale the field, or repair its largest values",
-        )
     field = msgspec.structs.replace(field, statistics=statistics, extent=extent)
     if tallies[0].levels is not None:
         field = msgspec.structs.replace(field, by_level=_merge_levels(field, tallies))
+    if not statistics.is_finite or (
+        field.by_level and not np.isfinite(field.by_level.values).all()
+    ):
+        field = msgspec.structs.replace(field, statistics=None, by_level=msgspec.UNSET)
+        statistics = Statistics.with_checksum(0.0, 1.0)  # missing values stay allowed
     lacking = sum(tally.missing for tally in tallies)
     total = lacking + int(np.sum(elements))
     if missing and field.role == "feature":

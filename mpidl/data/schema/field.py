@@ -250,7 +250,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         units: Physical unit of the values, as named by the source.
         reference: Attributes that define the meaning of the values: scale, offset, calendar and
             coordinate reference system; None if unknown.
-        extent: Minimum and maximum value, if the field has statistics.
+        extent: Minimum and maximum value, if the field has statistics or `has_overflowed`.
         absent: Indices of the classes that have no samples.
         gaps: Counts of samples with missing values; None if there are none.
         columns: Names of the table columns that make up the field, if any.
@@ -346,6 +346,11 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.encoded == "bool" and isinstance(stored, Ragged):
             return Ragged(stored.values != 0, stored.sizes, stored.axes)
         return stored != 0 if self.encoded == "bool" else stored
+
+
+def has_overflowed(field: Field) -> bool:
+    """Return whether a writer has published a field without statistics, because they overflow."""
+    return field.statistics is None and field.extent is not None
 
 
 def is_one_hot(field: Field) -> bool:

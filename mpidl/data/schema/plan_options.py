@@ -231,6 +231,16 @@ def write_option(option: str, name: str, word: str) -> str:
     return f"{option} {shlex.quote(text)}"
 
 
+def write_omission(option: str, name: str, omitted: Iterable[int]) -> str:
+    """Return the --sel or --isel that keeps all integers but `omitted`, as in `--sel run=:1,3:`."""
+    numbers = set(omitted)
+    starts = ["", *(number + 1 for number in sorted(numbers) if number + 1 not in numbers)]
+    firsts = [number for number in sorted(numbers) if number - 1 not in numbers]
+    stops = firsts if option == "--isel" else [number - 1 for number in firsts]
+    ranges = (f"{start}:{stop}" for start, stop in zip(starts, [*stops, ""], strict=True))
+    return write_option(option, name, ",".join(ranges))
+
+
 def _split(strings: Iterable[str], option: str = "--read") -> list[str]:
     """Split option values into entries. Names may contain spaces, quoted or not."""
     entries = []

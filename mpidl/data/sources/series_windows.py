@@ -232,7 +232,7 @@ def cut_series(
     labeled = targets and "label" in roles.values()
     span = windows.frames + (windows.ahead if labeled else 0)
     stride = windows.stride or (1 if labeled or not targets else windows.frames)
-    steps = _order_used_steps(source, windows, where)
+    steps = _order_kept_steps(source, windows, is_kept, where)
     used = range(int(steps.stops[-1]))[slice(*selected)]
     firsts, notes = _find_first_steps(source, steps, used, (span, stride), where)
     if is_kept is not None:
@@ -265,13 +265,29 @@ def cut_series(
         firsts, rows = firsts[order], rows[order]
     kept = {name: role for name, role in roles.items() if labeled or role != "label"}
     line = source
-    if steps.rows is not None and steps.plan.thinning:
+    if steps.rows is not None and len(steps.rows) < source.samples:
         line = replace(reordered(source, steps.rows, caches=False), samples=len(steps.rows))
     elif steps.rows is not None:  # whole files in another order are cheap to read
         is_mixed = np.count_nonzero(np.diff(steps.rows) != 1) >= _count_files(source)
         line = reordered(source, steps.rows, caches=bool(is_mixed))
     cut = WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept)
     return _described(source, cut, rows, steps)
+
+
+def _order_kept_steps(
+    source: Source, windows: Windows, is_kept: NDArray[np.bool_] | None, where: str
+) -> Steps:
+    """Order all steps; or only the kept ones, if others have invalid times, as after a blow-up."""
+    try:
+        return _order_used_steps(source, windows, where)
+    except DataError:
+        if is_kept is None or is_kept.all() or not is_kept.any() or windows.thinning:
+            raise
+    kept = np.flatnonzero(is_kept)
+    steps = order_steps(subset(source, kept), where)
+    rows = kept if steps.rows is None else kept[steps.rows]
+    holes = np.flatnonzero(np.diff(np.cumsum(~is_kept)[rows])) + 1
+    return replace(steps, rows=rows, stops=np.union1d(steps.stops, holes))
 
 
 def _order_used_steps(source: Source, windows: Windows, where: str) -> Steps:

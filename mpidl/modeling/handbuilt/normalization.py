@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from mpidl.accelerator.process import this_process
 from mpidl.backend import Array
+from mpidl.data.prepare.outliers import warn_of_overflows
 from mpidl.data.schema.manifest import Manifest, load_manifest, require_dense
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, nearest
@@ -171,6 +172,7 @@ def _read_inputs(manifest: Manifest, wanted: FieldNames, model: Model) -> list[F
 
 def _read_field(manifest: Manifest, name: str, shape: Shape) -> FieldSpec:
     require_dense({name: manifest.fields[name]}, fields.WHERE)
+    warn_of_overflows({name: manifest.fields[name]}, "the dataset")
     spec = fields.read_dataset_field(name, manifest.fields[name], shape)
     axes = spec.arrangement
     if spec.permutation and (levels := read_manifest_levels([manifest], {name: axes})):

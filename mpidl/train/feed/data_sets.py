@@ -15,6 +15,7 @@ from mpidl.data.admission import DataAccess, check_opened, readers_of, verify_da
 from mpidl.data.loading.loader import Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import open_training
+from mpidl.data.prepare.outliers import warn_of_overflows
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.mixture import Mixture
@@ -114,8 +115,13 @@ class DataSets:
             signed=any(signed),
             align=self._align_training,
         )
-        check_opened(reader, signed, context)
+        self._check_opened(reader, signed)
         return reader
+
+    def _check_opened(self, reader: Reader | Mixture, signed: Sequence[str]) -> None:
+        check_opened(reader, signed, self.context)
+        for part in readers_of(reader) if self.context.is_root else ():
+            warn_of_overflows(part.fields, part.place)
 
     def _align_training(self, readers: list[Reader]) -> list[Reader]:
         """Give the training datasets the order of the trained weights, or else of the first."""

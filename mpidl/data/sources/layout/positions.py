@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.data.schema.grid_comparison import ROUNDING
@@ -30,12 +31,14 @@ class SelectableDimension:
 
     Attributes:
         values: Its coordinate, if it has one; seconds since 1970 if there is a `calendar`.
+        has_samples: Whether it is the sample axis, on which a list may contain ranges.
     """
 
     length: int
     values: NDArray[Any] | None = None
     calendar: str = ""
     is_longitude: bool = False
+    has_samples: bool = False
 
     def describe(self) -> str:
         """Return what the axis has, for a message."""
@@ -76,6 +79,9 @@ def find_positions(
 
 def _select(pick: AxisPick, dimension: SelectableDimension) -> tuple[Indices, bool]:
     text, every = pick.text, np.arange(dimension.length)
+    if dimension.has_samples and "," in text and ":" in text:
+        picks = (replace(pick, text=word.strip()) for word in text.removesuffix(",").split(","))
+        return np.concatenate([_select(each, dimension)[0] for each in picks]), False
     if dimension.calendar and not pick.by_position:
         bounds = re.fullmatch(f"({DATE})?:({DATE})?", text)
         if bounds and not re.fullmatch(DATE, text):

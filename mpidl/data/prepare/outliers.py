@@ -1,0 +1,154 @@
+"""Finds the few samples that determine the scale of a field, as those of a diverged run do.
+
+The size of a sample is the root mean square of its deviation from the usual mean, in each named
+channel. A sample is an outlier if its size exceeds the upper quartile `MAX_SIZE_RATIO` times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+import numpy as np
+
+from mpidl.data.schema.description import SampleOrigins
+from mpidl.data.schema.field import Field, has_overflowed
+from mpidl.data.schema.manifest import NAME
+from mpidl.data.schema.missing import with_nan
+from mpidl.data.schema.moments import Exact
+from mpidl.data.schema.plan_options import write_omission
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.layout.places import is_run_name
+from mpidl.data.storage.described.origins_file import find_origins
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import MpidlError
+from mpidl.files.outages import ignoring_all_but_outages
+from mpidl.log import logger
+
+MAX_SIZE_RATIO = 10
+HUGE = 1e140  # the squares of smaller values cannot overflow a sum in float64
+READ_BYTES = 16 << 20
+SEARCH_BYTES = 2 << 30  # of a larger field, evenly spaced samples are searched
+MAX_SEARCHED = 1 << 20  # samples
+SURVEYED = 256  # samples that decide whether to search
+
+
+def describe_overflow(
+    name: str, where: Path | str, reader: Reader | None = None, first: int = 0
+) -> str:
+    """Return a warning for a field that `has_overflowed`, naming samples from `first` on."""
+    text = f"{name!r} of {where} has no statistics, because its largest values overflow them"
+    with ignoring_all_but_outages(MpidlError):
+        if reader is not None and first < len(reader) and (details := _search(reader, name, first)):
+            return text + details
+    return (
+        f"{text}\n  what to do: scale the field, or omit the run that has diverged with --sel of "
+        "'mpidl index'; 'mpidl init' searches for its samples"
+    )
+
+
+def warn_of_overflows(fields: Mapping[str, Field], where: Path | str) -> None:
+    """Log a warning for each field that `has_overflowed`, without reading samples."""
+    for name, field in fields.items():
+        if has_overflowed(field):
+            logger.warning(describe_overflow(name, where))
+
+
+def list_scale_warnings(reader: Reader, names: Iterable[str]) -> Iterator[str]:
+    """Yield a warning for each field whose scale is lost, or is determined by a few samples."""
+    for name in dict.fromkeys(reader.manifest.copies.get(name, name) for name in names):
+        field = reader.manifest.fields[name]
+        if has_overflowed(field):
+            yield describe_overflow(name, reader.folder, reader)
+        elif field.statistics and field.dtype.startswith("float"):
+            count = min(SURVEYED, max(8, READ_BYTES // field.sample_bytes))
+            usual = _measure(reader, name, _spread(0, len(reader), count))[1]
+            is_suspect = (_list_scales(field).ravel() > MAX_SIZE_RATIO * usual).any()
+            if is_suspect and (details := _search(reader, name, 0)):
+                what = f"a few samples determine the scale of {name!r} in {reader.folder}"
+                yield f"{what}, so a model cannot resolve the others{details}"
+
+
+def _list_scales(field: Field) -> Exact:
+    """Return the standard deviation of each named channel, in a shape that fits a sample."""
+    if field.by_level:
+        return np.asarray(field.by_level.values[2])
+    if (known := field.statistics) is None:
+        return np.ones(())
+    has_channels = field.columns or (field.axis_names or ())[-1:] == ("channel",)
+    return np.array(known.channel_stds if has_channels and known.channel_stds else known.std)
+
+
+def _spread(start: int, stop: int, count: int) -> Indices:
+    return np.linspace(start, stop - 1, min(count, stop - start)).round().astype(np.int64)
+
+
+def _measure(reader: Reader, name: str, samples: Indices) -> tuple[Exact, Exact, Exact]:
+    """Return the sizes (n, channels), their upper quartiles, and each sample's largest value."""
+    field = reader.manifest.fields[name]
+    kept = np.broadcast_shapes(_list_scales(field).shape, (1,) * len(field.shape))
+    pooled = tuple(axis for axis, size in enumerate(kept, 1) if size == 1)
+    step = max(1, READ_BYTES // field.sample_bytes)
+    single = reader.reopen([name])
+    parts = []
+    for numbers in np.split(samples, range(step, len(samples), step)):
+        runs = np.split(numbers, np.flatnonzero(np.diff(numbers) > 1) + 1)
+        stored = single.read([(int(run[0]), int(run[-1]) + 1) for run in runs])[name]
+        values = np.ma.masked_invalid(with_nan(stored, field.fill).astype(np.float64), copy=False)
+        peaks = abs(values).reshape(len(values), -1).max(axis=1).filled(0)
+        values = values.clip(-HUGE, HUGE)
+        parts.append((values.mean(pooled), values.var(pooled), peaks))
+    means, variances, peaks = map(np.ma.concatenate, zip(*parts, strict=True))
+    squares = variances + (means - np.ma.median(means, axis=0)) ** 2
+    sizes = np.sqrt(squares.filled(0)).reshape(len(samples), -1)
+    usual = np.quantile(sizes, 0.75, axis=0, method="lower")
+    return sizes, np.where(usual > 0, usual, np.inf), np.asarray(peaks)  # 0: the field is sparse
+
+
+def _search(reader: Reader, name: str, first: int) -> str:
+    """Return the end of a warning, with the outliers and the remedy; "" if there are none."""
+    count = min(MAX_SEARCHED, max(8, SEARCH_BYTES // reader.manifest.fields[name].sample_bytes))
+    samples = _spread(first, len(reader), count)
+    sizes, usual, peaks = _measure(reader, name, samples)
+    is_outlier = (sizes > MAX_SIZE_RATIO * usual).any(axis=1) | (peaks >= HUGE)
+    outliers = samples[is_outlier]
+    text = ""
+    remedy = "omit the run that has diverged with --sel of 'mpidl index'"
+    if len(outliers):
+        text = (
+            f": {len(outliers):,} sample(s) from {outliers[0]} on are far too large, and sample "
+            f"{outliers[peaks[is_outlier].argmax()]} reaches {peaks[is_outlier].max():.3g}"
+        )
+        remedy = f"if a run has diverged, {_advise_omitting(reader, outliers)}"
+    if len(samples) < len(reader) - first:
+        text += f" (only {len(samples):,} evenly spaced samples were searched)"
+    return text and f"{text}\n  what to do: {remedy}; otherwise rescale the field"
+
+
+def _read_runs(reader: Reader, origins: SampleOrigins | None) -> Iterator[tuple[str, np.ndarray]]:
+    """Yield the integer columns that may identify runs, with their value for each sample."""
+    columns = {name: column.values for name, column in origins.ids.items()} if origins else {}
+    for name, field in reader.manifest.fields.items():
+        if not field.shape and (field.role == "other" or is_run_name(name)):
+            columns[name] = reader.reopen([name]).read([(0, len(reader))])[name]
+    for name in sorted(columns, key=is_run_name, reverse=True):
+        values = columns[name]
+        if values.dtype.kind in "iuf" and (values % 1 == 0).all():
+            stretches = np.count_nonzero(np.diff(values)) + 1
+            is_run = is_run_name(name) or 1 < stretches == len(np.unique(values)) <= len(values) / 2
+            if is_run:
+                yield name, values.astype(np.int64)
+
+
+def _advise_omitting(reader: Reader, outliers: Indices) -> str:
+    origins = find_origins(reader)
+    numbers = outliers if origins is None else origins.numbers.take(outliers)
+    if origins and len(origins.blocks.paths) > 1:
+        folders = {origins.blocks.file(block) for block in origins.blocks.locate(numbers).blocks}
+        if all(Path(folder, NAME).exists() for folder in folders):
+            return f"repeat 'mpidl index' or 'mpidl shard' without {', '.join(sorted(folders))}"
+    option = write_omission("--isel", "sample", numbers.tolist())
+    for name, values in _read_runs(reader, origins):
+        option = write_omission("--sel", name, values[outliers].tolist())
+        break
+    return f"omit it by passing {option} to 'mpidl index' or 'mpidl shard'"
