@@ -16,7 +16,8 @@ from mpidl.cli.sample_options import SampleFlags, print_fields
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.compat import differences
-from mpidl.log import logger
+from mpidl.errors import MpidlError
+from mpidl.log import WarningText, logger
 
 if TYPE_CHECKING:
     from mpidl.data.prepare.index import IndexOptions, IndexResult
@@ -71,9 +72,15 @@ class IndexCommand(Command, frozen=True):
 
         with context.fail_together("reading the options"):
             options = _options(self)
-        indexed = index_files(
-            self.files, self.out, options, context, note=notes.append, progress=advance
-        )
+        try:
+            indexed = index_files(
+                self.files, self.out, options, context, note=notes.append, progress=advance
+            )
+        except MpidlError:
+            for note in notes:
+                if context.is_root and isinstance(note, WarningText):  # it may name the cause
+                    logger.warning(note)
+            raise
         progress.close()
         notes = list(dict.fromkeys(notes))  # several splits may have the same
         summaries = {name: describe(manifest) for name, manifest in indexed.parts.items()}

@@ -36,6 +36,7 @@ class SignCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         signer = site_security().choose(self.identity).load_signer()
+        from mpidl.data.admission import report_rejected_files
         from mpidl.data.schema.manifest import report_unpublished
         from mpidl.security.signing.files import sign, sign_with_subfolders
 
@@ -44,10 +45,11 @@ class SignCommand(Command, frozen=True):
             written = sign_with_subfolders(self.path, splits, signer)
         else:
             written = sign(self.path, signer, self.out)
+        damaged = report_rejected_files(self.path)
         if not self.json:
             for path in (*map(signature_path, splits), written):
                 print(f"signed by {signer.name}: {path}")
-        return {"signature": str(written), "identity": signer.name}
+        return {"signature": str(written), "identity": signer.name, "damaged": damaged}
 
     def _choose_splits(self) -> list[Path]:
         """Return the splits to sign too, because a run verifies each of them by itself."""

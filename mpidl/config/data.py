@@ -124,7 +124,7 @@ class DataConfig(Section, frozen=True):
             "mpio-collective", all ranks read one shared file through MPI-IO (parallel h5py),
             independently or together. "auto" is "posix", which needs the least CPU time.
         verify: Verify the checksum of each block of a dataset before its first use in a job.
-            Indexed files are verified only if `mpidl index --checksum` stored checksums.
+            Indexed files are verified if they are mpidl's own shards, or with `index --checksum`.
         train_args: Keyword arguments of the class or function that data.train names.
         validation_args: Keyword arguments of the class or function that data.validation names.
         test_args: Keyword arguments of the class or function that data.test names.

@@ -6,13 +6,13 @@ A manifest has the roles, axes and units of the fields, so nothing is guessed or
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 import numpy as np
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from mpidl.data.formats.joined import JoinedDatasets, require_equal_datasets
 from mpidl.data.formats.roles import (
@@ -35,9 +35,10 @@ from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import NO_ROLES, Roles, Source, name_files
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import DataError
-from mpidl.storage import MAGIC
+from mpidl.storage import MAGIC, site_security
 
 
 def holds_dataset(path: Path) -> bool:
@@ -49,10 +50,31 @@ def holds_dataset(path: Path) -> bool:
     return False
 
 
-def _open_readers(paths: Sequence[Path], *, by_position: bool) -> list[Reader]:
+class _IndexedReader(Reader):
+    """Leaves the checksums to `mpidl index`, which only warns of a mismatch."""
+
+    def _check_shards(
+        self, stored: bytes, verify: bool, verification: ChecksumPolicy | None
+    ) -> None:
+        """Check nothing."""
+
+    def _open_shard(self, index: int) -> ShardFile:
+        """Let HDF5 locate the arrays if it can, because an edit outdates the shard's index."""
+        shard = structs.replace(self.manifest.shards[index], index=UNSET)
+        with suppress(DataError), ExitStack() as on_error:
+            file = ShardFile(self.path(index), shard, self._view.stored, self._cache.memory)
+            on_error.callback(file.close)
+            file.prepare(self._view.stored)
+            on_error.pop_all()
+            return file
+        return super()._open_shard(index)
+
+
+def _open_readers(paths: Sequence[Path], *, by_position: bool, in_place: bool) -> list[Reader]:
     readers: dict[Path, Reader] = {}
     # Each rank opens all folders, so their blocks are verified only when they are read.
     verification = ChecksumPolicy(min_bytes=0) if len(paths) > 1 else None
+    kind = _IndexedReader if in_place and not site_security().require_signatures else Reader
     for folder in paths:
         if not holds_dataset(folder):
             what = f"is no dataset, unlike {next(filter(holds_dataset, paths))}"
@@ -61,7 +83,7 @@ def _open_readers(paths: Sequence[Path], *, by_position: bool) -> list[Reader]:
         if (resolved := folder.resolve()) in readers:
             what = f"is the same dataset as {readers[resolved].folder}"
             raise DataError(what, file=folder, remedy="name each folder once")
-        reader = readers[resolved] = Reader(folder, verification=verification)
+        reader = readers[resolved] = kind(folder, verification=verification)
         fields = reader.fields.values()
         if reader.manifest.in_place or any(field.ragged or is_cut(field) for field in fields):
             what = "a dataset with windows, ragged fields or files in place cannot be a source"
@@ -81,7 +103,7 @@ def _with_series_by_folder(source: Source) -> Source:
 
 def open_stored_dataset(paths: Sequence[Path], roles: Roles, channels: Channels | None) -> Source:
     """Return the samples of datasets, with the roles and selections that the user has given."""
-    reader, *others = _open_readers(paths, by_position=roles.by_position)
+    reader, *others = _open_readers(paths, by_position=roles.by_position, in_place=roles.in_place)
     folder = paths[0]
     where = name_files(paths)
     roles = replace(roles, labels=(*roles.labels, *user_roles(roles.plan, "label")))

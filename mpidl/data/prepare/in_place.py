@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -200,7 +200,9 @@ def _list_shards(table: SampleTable, fields: Mapping[str, Field]) -> tuple[Shard
     return tuple(shards) if len({shard.file for shard in shards}) == len(shards) else ()
 
 
-def find_slow_files(source: Source, fields: Mapping[str, Field]) -> dict[str, dict[str, Any]]:
+def find_slow_files(
+    source: Source, fields: Mapping[str, Field], skipped: Collection[str]
+) -> dict[str, dict[str, Any]]:
     """Return the read costs and the h5repack command for each file with a slow chunk layout."""
     arrays: dict[str, list[str]] = {}
     for known in (source.metadata.get(name, {}) for name in fields):
@@ -211,6 +213,8 @@ def find_slow_files(source: Source, fields: Mapping[str, Field]) -> dict[str, di
     slow = {}
     for name, datasets in arrays.items():
         path = absolute_path(Path(name))
+        if str(path) in skipped:
+            continue
         with reading(path), open_file(path) as file:
             layouts = {
                 n: ChunkLayout.of(trusted_dataset(file, n, path, records=True)) for n in datasets

@@ -6,6 +6,7 @@ import dataclasses
 import math
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from pathlib import Path
@@ -31,6 +32,12 @@ from mpidl.data.prepare.fields import (
 )
 from mpidl.data.prepare.in_place import PlacedSplit, find_slow_files, place_samples
 from mpidl.data.prepare.planning import SampleChoice, plan_samples
+from mpidl.data.prepare.source_checks import (
+    explain_failure,
+    find_mismatches,
+    find_source_shards,
+    warn_of_mismatches,
+)
 from mpidl.data.prepare.writer import write_origins
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import (
@@ -38,6 +45,7 @@ from mpidl.data.schema.manifest import (
     Shard,
     save_manifest,
     stored_fields,
+    with_described_version,
 )
 from mpidl.data.schema.missing import MissingValues, with_nan
 from mpidl.data.sources.series_windows import with_windows
@@ -122,6 +130,7 @@ def index_files(
         plan, sources = _plan(paths, options, context)
         for text, is_warning in plan.notes.items():
             note(WarningText(text) if is_warning else text)
+        own = _check_sources(plan, sources, context, note)
         protection = choose_protection(context=context)  # a manifest has statistics and names
 
         def save(name: str, manifest: Manifest) -> None:
@@ -137,7 +146,7 @@ def index_files(
         scans = {}
         for name, split in plan.splits.items():
             context.on_root(partial(save, name, split.manifest), f"writing {unfinished}")
-            scans[name] = _Scan(unfinished / name, split, options, context, progress)
+            scans[name] = _Scan(unfinished / name, split, options, context, progress, own)
         with route_notes(note):
             indexed = _scan_splits(scans, plan.slow)
         for name, manifest in indexed.parts.items():
@@ -148,11 +157,35 @@ def index_files(
         context.on_root(
             lambda: finish_folder(unfinished, folder, overwrite=replaces), f"publishing {folder}"
         )
-    except MpidlError:
-        if context.is_root:
-            shutil.rmtree(unfinished, ignore_errors=True)
+    except MpidlError as error:
+        _abandon(unfinished, error, paths, context)
         raise
     return indexed
+
+
+def _abandon(unfinished: Path, error: MpidlError, paths: Sequence[Path], context: Context) -> None:
+    if context.is_root:
+        shutil.rmtree(unfinished, ignore_errors=True)
+        with suppress(MpidlError):
+            for text in explain_failure(error, paths):
+                logger.warning(text)
+    if error.agreed:
+        context.barrier()  # a rank that exits would end the job before these warnings
+
+
+def _check_sources(
+    plan: _Plan, sources: Mapping[str, Source], context: Context, note: Writer
+) -> dict[str, Shard | None]:
+    """Verify `plan.shards`, and return them, with None for each that differs. Collective."""
+    differing = find_mismatches(plan.shards, context)
+    if differing and context.is_root:
+        metadata = next(iter(sources.values())).metadata.values()
+        blocks = {known["blocks"] for known in metadata if "blocks" in known}
+        for text in warn_of_mismatches(
+            differing, (s.manifest for s in plan.splits.values()), blocks
+        ):
+            note(text)
+    return {file: None if file in differing else shard for file, shard in plan.shards.items()}
 
 
 @dataclass
@@ -162,6 +195,7 @@ class _Plan:
     splits: dict[str, PlacedSplit]
     slow: dict[str, dict[str, Any]]
     notes: dict[str, bool]  # whether each is a warning
+    shards: dict[str, Shard]  # see `find_source_shards`
 
 
 def _plan(
@@ -185,8 +219,11 @@ def _plan(
                 for name, source in sources.items()
             }
         name = next(iter(sources))
-        slow = find_slow_files(sources[name], splits[name].manifest.fields)
-        return _Plan(splits, slow, {str(text): isinstance(text, WarningText) for text in notes})
+        shards = find_source_shards(s.file for p in splits.values() for s in p.manifest.shards)
+        slow = find_slow_files(sources[name], splits[name].manifest.fields, shards)
+        return _Plan(
+            splits, slow, {str(text): isinstance(text, WarningText) for text in notes}, shards
+        )
 
     return context.on_root(describe, "looking into the files", _Plan), sources
 
@@ -264,6 +301,7 @@ class _Scan:
     options: IndexOptions
     context: Context
     progress: Progress
+    sources: Mapping[str, Shard | None]  # see `_check_sources`
     total: int = 0
     missing: dict[str, MissingValues] = field(default_factory=dict)
     tallies: list[dict[str, Tally]] = field(default_factory=list)  # of all ranks
@@ -302,8 +340,8 @@ class _Scan:
     def describe(self, splits: Sequence[_Scan], hashed: dict[str, tuple[Path, Shard]]) -> Manifest:
         """Return the complete manifest, after all splits were read. Collective."""
         manifest = replace(self.plan.manifest, fields=self._complete(splits))
-        if self.options.checksum:
-            manifest = replace(manifest, shards=self._checksums(hashed))
+        if self.options.checksum or self.sources:
+            manifest = with_described_version(replace(manifest, shards=self._checksums(hashed)))
         if self.options.statistics and self._sampled < manifest.samples:
             manifest = replace(manifest, sampled=self._sampled)
         if self.plan.windows is not None:
@@ -395,7 +433,12 @@ class _Scan:
             for index in range(self.context.rank, len(shards), self.context.size):
                 path = self.folder / index_file_name(index)
                 shard = shards[index]
-                if shard.file in hashed:
+                source = self.sources.get(shard.file)
+                if source and source.index and not self.options.checksum:
+                    local[index] = replace(
+                        shard, sha256=source.sha256, index=source.index, holds_index=True
+                    )
+                elif shard.file in hashed:
                     earlier, known = hashed[shard.file]
                     with writing(path):
                         sync(Path(shutil.copy(earlier, path)))

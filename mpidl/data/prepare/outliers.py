@@ -12,11 +12,12 @@ from pathlib import Path
 import numpy as np
 
 from mpidl.data.schema.description import SampleOrigins
-from mpidl.data.schema.field import Field, has_overflowed
+from mpidl.data.schema.field import Field, has_overflowed, is_cut
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.moments import Exact
-from mpidl.data.schema.plan_options import write_omission
+from mpidl.data.schema.plan import OPEN, SeriesPlan
+from mpidl.data.schema.plan_options import write_omission, write_option
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.places import is_run_name
 from mpidl.data.storage.described.origins_file import find_origins
@@ -148,7 +149,11 @@ def _advise_omitting(reader: Reader, outliers: Indices) -> str:
         if all(Path(folder, NAME).exists() for folder in folders):
             return f"repeat 'mpidl index' or 'mpidl shard' without {', '.join(sorted(folders))}"
     option = write_omission("--isel", "sample", numbers.tolist())
+    series = (reader.manifest.plan or OPEN).series or SeriesPlan()
+    has_windows = any(map(is_cut, reader.manifest.fields.values()))
     for name, values in _read_runs(reader, origins):
+        if has_windows and not (series.within or name in series.by):
+            return f"first separate the runs with {write_option('--read', name, 'series')}"
         option = write_omission("--sel", name, values[outliers].tolist())
         break
     return f"omit it by passing {option} to 'mpidl index' or 'mpidl shard'"

@@ -284,7 +284,11 @@ def _without_leaks(
         kept[name] = samples[foreign[ends + (windows.ahead or 0)] == foreign[ends - windows.frames]]
         if not len(kept[name]):
             what = f"the split {name!r} is empty: all its windows reach into another split"
-            raise DataError(what, option="--split", remedy="choose larger groups or fewer --frames")
+            remedy = (
+                "choose larger groups or fewer --frames; if the groups are separate runs, add "
+                "--read NAME=series"
+            )
+            raise DataError(what, option="--split", remedy=remedy)
     if dropped := sum(map(len, parts.values())) - sum(map(len, kept.values())):
         notes.append(f"skipped {dropped:,} windows that reach into another split")
     return kept

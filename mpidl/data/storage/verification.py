@@ -12,7 +12,9 @@ from mpidl.comm import phases
 from mpidl.data.schema.manifest import Shard, has_shard_digest
 from mpidl.data.storage.shard_checks import Stamp, find_shard_damage, verify_shard
 from mpidl.data.storage.staged_copy import raise_if_canceled
+from mpidl.errors import DataError, UnreadableError
 from mpidl.files import reading
+from mpidl.files.outages import retrying
 from mpidl.files.sharedfs import PAGE
 
 ENTRY_BYTES = 16  # of each shard in a progress file
@@ -96,6 +98,18 @@ class ShardVerifier:
 def check_shard_size(path: Path, shard: Shard) -> Stamp:
     """Check that a shard file exists and has the size in the manifest, without hashing it."""
     return verify_shard(path, shard, checksum=True, compare=lambda path, shard: "")
+
+
+@retrying
+def matches_manifest(path: Path, shard: Shard) -> bool:
+    """Return whether a file exists, and has the size and the checksums of its manifest entry."""
+    try:
+        verify_shard(path, shard, checksum=True, compare=_compare_with_progress)
+    except UnreadableError:
+        raise
+    except DataError:
+        return False
+    return True
 
 
 def _compare_with_progress(path: Path, shard: Shard) -> str:

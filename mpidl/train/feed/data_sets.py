@@ -219,7 +219,7 @@ class DataSets:
         self.held_out[split] = reader
         with context.fail_together(f"checking the dataset {place}"):
             reader.check_all_files()  # their first read may follow the whole training
-        check_opened(reader, signed, context)
+        self._check_opened(reader, signed)
         grids = self.train.manifest.grids if spec is None else spec.grids
         reader = self._align(reader, grids or None, "the training data")
         if spec is not None and spec.tiles:

@@ -4,6 +4,7 @@ import os
 import sys
 import tracemalloc
 from contextlib import suppress
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -205,3 +206,23 @@ def test_a_loop_without_an_optimizer_stops(context, monkeypatch, capfd):
     assert capfd.readouterr().err.count("comm=comm") == context.is_root
     assert not fleet.should_stop(comm=context.comm)
     assert fleet.should_stop(after=0 if context.rank == 1 else None, comm=context)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(4)
+def test_no_rank_writes_more_than_twice_its_share_of_a_mesh(context, folder):
+    def count_written():
+        return int(Path("/proc/self/io").read_text().split()[3])
+
+    nodes = 2_000_000
+    rng = np.random.default_rng(0)
+    mesh = {name: ("node", rng.random(nodes)) for name in ("px", "py", "pz")}
+    owned = rng.permutation(nodes)[context.rank :: context.size]
+    written = []
+    with ShardWriter(folder, append=True, direct=True, coordinates_once=True) as writer:
+        writer.describe(axes={"p": "node"}, coordinates=mesh)
+        for step in range(4):
+            writer.append_parts(p=FieldPart(rng.random(len(owned)), (owned,), (nodes,)))
+            writer.commit(step=step)
+            written.append(count_written())
+    assert np.diff(written).max() <= 2 * 8 * len(owned)

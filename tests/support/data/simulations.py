@@ -1,5 +1,6 @@
 """Seeded simulations for `ShardWriter`, whose samples do not depend on the number of ranks."""
 
+import re
 from contextlib import contextmanager
 
 import numpy as np
@@ -23,6 +24,11 @@ def draw_boxes(rng, shape, cuts):
         for span in (slice(box[axis].start, middle), slice(middle, box[axis].stop)):
             boxes.append([*box[:axis], span, *box[axis + 1 :]])
     return list(map(tuple, boxes))
+
+
+def find_selections(messages):
+    """Return the --sel and --isel options that messages recommend."""
+    return " ".join(dict.fromkeys(re.findall(r"--i?sel \w+=[-\d:,]+", messages)))
 
 
 def read_dataset(folder):

@@ -4,14 +4,17 @@ import h5py
 import numpy as np
 import pytest
 
+from mpidl.cli.main import main
 from mpidl.data import ShardWriter
 from mpidl.data.schema.grids_file import GRIDS, MAX_REPEATED_VALUES
 from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.errors import DataError
-from mpidl.storage import Operation
+from mpidl.storage import Operation, is_sealed
 from tests.support.data.damage import flip_a_bit
 from tests.support.data.simulations import read_dataset
 from tests.support.raising import raises
+from tests.support.security.keys import keys  # noqa: F401
+from tests.unit.security.certified import new_ec, write_key
 
 NODES = MAX_REPEATED_VALUES + 1
 
@@ -47,6 +50,20 @@ def test_large_coordinates_are_in_one_file(tmp_path, monkeypatch, commits, first
     write(folder, append=True)
     assert (folder / GRIDS).stat().st_mtime_ns == before
     assert parse_small("s3://data", describe_original(str(folder)).small).grids == expected.grids
+
+
+@pytest.mark.ci
+def test_the_file_is_signed_and_encrypted(tmp_path, keys, monkeypatch):
+    key = write_key(tmp_path / "key.pem", new_ec())
+    settings = f"sign_checkpoints = true\nidentity = '{key}'\ntrusted = ['{tmp_path}/key.pub']"
+    (tmp_path / "site.toml").write_text(f"[security]\nrequire_signatures = true\n{settings}")
+    monkeypatch.setenv("MPIDL_SECURITY", str(tmp_path / "site.toml"))
+    for _ in range(2):
+        with Operation(seal_for=["alice"]):
+            written = write(tmp_path / "flow", append=True, coordinates_once=True)
+    assert is_sealed(tmp_path / "flow" / GRIDS)
+    assert main(["verify", str(tmp_path / "flow")]) == 0
+    assert read_dataset(tmp_path / "flow")[1].grids == written.grids
 
 
 @pytest.mark.parametrize("damage", [flip_a_bit, lambda path: path.unlink()])

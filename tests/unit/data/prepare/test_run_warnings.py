@@ -19,7 +19,11 @@ STEADY = np.arange(80.0)
     [
         ({"run": RUN, "time": JITTERED}, PAIRS, "--read run=series"),
         ({"run": RUN, "time": JITTERED}, f"{PAIRS} --read run=series", ""),
-        ({"nu": RUN / 7, "time": JITTERED}, f"{PAIRS} {SPLIT} nu", "--read nu=series"),
+        (
+            {"nu": RUN / 7, "time": JITTERED},
+            f"{PAIRS} --split 0.5,0.5 --group nu",
+            "--read nu=series",
+        ),
         ({"time": JITTERED}, PAIRS, "--read NAME=series"),
         ({"run": RUN}, PAIRS, "3 of 79 windows"),
         ({"season": RUN, "time": STEADY}, f"{PAIRS} {SPLIT} season", ""),

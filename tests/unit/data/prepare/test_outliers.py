@@ -1,0 +1,107 @@
+"""A diverged run blocks no publication, and the messages show how to omit it."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from mpidl.cli.main import main
+from mpidl.data import Reader, ShardWriter
+from mpidl.data.prepare.outliers import list_scale_warnings
+from mpidl.data.schema.field import has_overflowed
+from tests.support.data.simulations import find_selections, read_dataset
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(peak, bad=(2,), column="run", commits=False, folder="flow", **options):
+    """Write 8 runs of 5 samples. The `bad` runs end with `peak` in the smaller variable."""
+    rng = np.random.default_rng(0)
+    with ShardWriter(folder, labels="v", **options) as writer:
+        writer.describe(axes=dict.fromkeys("uv", ("variable", "x")), others=column)
+        for run in range(8):
+            u, v = rng.normal(size=(2, 5, 2, 9)) * [[1e5], [1]]
+            if run in bad:
+                u[4, 1] = v[4, 1] = peak
+            if options.get("missing"):
+                u[:, :, 0] = np.nan
+            writer.append({column: np.full(5, run / 9 if column == "nu" else run)}, u=u, v=v)
+            if commits:
+                writer.commit(run=run)
+
+
+def list_warnings(folder):
+    with Reader(folder) as reader:
+        return "".join(list_scale_warnings(reader, ["u"]))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"commits": True}, {"commits": True, "direct": True}, {"shared": True}, {"missing": True}],
+)
+def test_an_overflow_is_published_and_named(options, capsys, monkeypatch):
+    monkeypatch.setattr("mpidl.data.prepare.growing.choice.DIRECT_BYTES", 1)
+    write(-1.7e308, bad=(0, 5), **options)
+    messages = capsys.readouterr().err
+    manifest = read_dataset("flow")[1]
+    assert manifest.samples == 40 and has_overflowed(manifest.fields["u"])
+    assert "sample 4 reaches" in messages
+    assert messages.count("warning: 'u'") == (2 if "commits" in options else 1)
+    assert main(["index", "flow", "--out", "rest"]) != 0
+    assert "--sel run=:-1,1:4,6:" in capsys.readouterr().err
+    assert main(f"index flow {find_selections(messages)} --out rest".split()) == 0
+    assert read_dataset("rest")[1].samples == 30 and not list_warnings("rest")
+
+
+def test_the_next_job_publishes_what_an_earlier_release_has_hidden(capsys):
+    write(1, commits=True)
+    stale = Path("flow/manifest.json").read_bytes()
+    write(1e200, commits=True, append=True)
+    Path("flow/manifest.json").write_bytes(stale)
+    capsys.readouterr()
+    with ShardWriter("flow", append=True):
+        pass
+    assert read_dataset("flow")[1].samples == 80
+    assert "sample 54 reaches" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("peak", "column", "view", "expected"),
+    [
+        (40, "run", "", ""),
+        (100, "run", "", "--sel run=:1,3:"),
+        (1e18, "seed", "", "--sel seed=:1,3:"),
+        (1e18, "nu", "", "--isel sample=:14,15:"),
+        (1e18, "nu", "--rows 7:", "--isel sample=:14,15:"),
+        (1e18, "run", "--frames 2 --read run=series", "--sel run=:1,3:"),
+        (1e18, "run", "--frames 2", "--read run=series"),
+        (1e18, "run", "good", "without flow;"),
+    ],
+)
+def test_a_few_samples_determine_a_scale(peak, column, view, expected):
+    write(peak, column=column)
+    if view == "good":
+        write(1, folder="good")
+    if view:
+        assert main(f"index flow {view} --out view".split()) == 0
+    text = list_warnings("view" if view else "flow")
+    assert expected in text and bool(text) == bool(expected)
+
+
+def test_a_partial_search_is_stated(monkeypatch):
+    write(1e18)
+    monkeypatch.setattr("mpidl.data.prepare.outliers.SEARCH_BYTES", 1)
+    assert "only 8 evenly spaced" in list_warnings("flow")
+
+
+@pytest.mark.ci
+def test_init_and_training_name_the_field(capsys):
+    write(1e200)
+    Path("own.toml").write_text('data.train = "flow"\nmodel.name = "mlp"\ntrain.global_batch = 8')
+    for line in "init flow", "train own.toml":
+        capsys.readouterr()
+        main(line.split())
+        assert "flow has no statistics" in capsys.readouterr().err
