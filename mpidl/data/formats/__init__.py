@@ -22,8 +22,9 @@ from mpidl.data.formats.roles import (
     with_field_names,
     with_user_plan,
 )
-from mpidl.data.formats.stored import holds_dataset, open_stored_dataset
+from mpidl.data.formats.stored import open_stored_dataset
 from mpidl.data.schema.field import Reference
+from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.schema.plan import OPEN, READ_AS_0_9, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.grids.aligning import (

@@ -25,7 +25,7 @@ from mpidl.data.formats.roles import (
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import Field, FieldMetadata, is_cut
 from mpidl.data.schema.grid import NO_GRIDS
-from mpidl.data.schema.manifest import FORMAT, NAME, report_unpublished
+from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.schema.plan import OPEN, Role, SeriesPlan
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.grids.aligning import align_and_pick
@@ -38,16 +38,7 @@ from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import DataError
-from mpidl.storage import MAGIC, site_security
-
-
-def holds_dataset(path: Path) -> bool:
-    """Return whether a path is a folder with a manifest of mpidl, and not of another program."""
-    with suppress(OSError), (path / NAME).open("rb") as file:
-        head = file.read(256)
-        return head.startswith(MAGIC) or FORMAT.encode() in head
-    report_unpublished(path)  # its writer may have been killed before the first manifest
-    return False
+from mpidl.storage import site_security
 
 
 class _IndexedReader(Reader):

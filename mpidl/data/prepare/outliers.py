@@ -30,6 +30,7 @@ MAX_SIZE_RATIO = 10
 HUGE = 1e140  # the squares of smaller values cannot overflow a sum in float64
 READ_BYTES = 16 << 20
 SEARCH_BYTES = 2 << 30  # of a larger field, evenly spaced samples are searched
+MAX_SAMPLE_BYTES = 128 << 20  # measuring a sample takes about ten times its memory
 MAX_SEARCHED = 1 << 20  # samples
 SURVEYED = 256  # samples that decide whether to search
 
@@ -39,9 +40,17 @@ def describe_overflow(
 ) -> str:
     """Return a warning for a field that `has_overflowed`, naming samples from `first` on."""
     text = f"{name!r} of {where} has no statistics, because its largest values overflow them"
+    is_searchable = reader and reader.manifest.fields[name].sample_bytes <= MAX_SAMPLE_BYTES
     with ignoring_all_but_outages(MpidlError):
-        if reader is not None and first < len(reader) and (details := _search(reader, name, first)):
+        if (
+            is_searchable
+            and reader
+            and first < len(reader)
+            and (details := _search(reader, name, first))
+        ):
             return text + details
+    if first:
+        text += f" in sample {first} or a later one"
     return (
         f"{text}\n  what to do: scale the field, or omit the run that has diverged with --sel of "
         "'mpidl index'; 'mpidl init' searches for its samples"
@@ -57,17 +66,30 @@ def warn_of_overflows(fields: Mapping[str, Field], where: Path | str) -> None:
 
 def list_scale_warnings(reader: Reader, names: Iterable[str]) -> Iterator[str]:
     """Yield a warning for each field whose scale is lost, or is determined by a few samples."""
-    for name in dict.fromkeys(reader.manifest.copies.get(name, name) for name in names):
-        field = reader.manifest.fields[name]
-        if has_overflowed(field):
-            yield describe_overflow(name, reader.folder, reader)
-        elif field.statistics and field.dtype.startswith("float"):
-            count = min(SURVEYED, max(8, READ_BYTES // field.sample_bytes))
-            usual = _measure(reader, name, _spread(0, len(reader), count))[1]
-            is_suspect = (_list_scales(field).ravel() > MAX_SIZE_RATIO * usual).any()
-            if is_suspect and (details := _search(reader, name, 0)):
-                what = f"a few samples determine the scale of {name!r} in {reader.folder}"
-                yield f"{what}, so a model cannot resolve the others{details}"
+    copies = reader.manifest.copies  # a label and its past share all steps but the first and last
+    reported = set()
+    for name in sorted(names, key=copies.__contains__):
+        if copies.get(name) not in reported and (text := _check_scale(reader, name)):
+            reported.add(name)
+            yield text
+
+
+def _check_scale(reader: Reader, name: str) -> str:
+    field = reader.manifest.fields[name]
+    if field.sample_bytes > MAX_SAMPLE_BYTES:
+        logger.notice(f"the samples of {name!r} are too large to be searched for outliers")
+        return describe_overflow(name, reader.folder) if has_overflowed(field) else ""
+    if has_overflowed(field):
+        return describe_overflow(name, reader.folder, reader)
+    if not (field.statistics and field.dtype.startswith("float")):
+        return ""
+    count = min(SURVEYED, max(8, READ_BYTES // field.sample_bytes))
+    usual = _measure(reader, name, _spread(0, len(reader), count))[1]
+    is_suspect = (_list_scales(field).ravel() > MAX_SIZE_RATIO * usual).any()
+    if not (is_suspect and (details := _search(reader, name, 0))):
+        return ""
+    what = f"a few samples determine the scale of {name!r} in {reader.folder}"
+    return f"{what}, so a model cannot resolve the others{details}"
 
 
 def _list_scales(field: Field) -> Exact:
@@ -97,10 +119,11 @@ def _measure(reader: Reader, name: str, samples: Indices) -> tuple[Exact, Exact,
         stored = single.read([(int(run[0]), int(run[-1]) + 1) for run in runs])[name]
         values = np.ma.masked_invalid(with_nan(stored, field.fill).astype(np.float64), copy=False)
         peaks = abs(values).reshape(len(values), -1).max(axis=1).filled(0)
-        values = values.clip(-HUGE, HUGE)
-        parts.append((values.mean(pooled), values.var(pooled), peaks))
+        bounded = values.clip(-HUGE, HUGE)
+        parts.append((bounded.mean(pooled), bounded.var(pooled), peaks))
     means, variances, peaks = map(np.ma.concatenate, zip(*parts, strict=True))
-    squares = variances + (means - np.ma.median(means, axis=0)) ** 2
+    center = np.ma.median(means, axis=0)  # type: ignore[no-untyped-call]
+    squares = variances + (means - center) ** 2
     sizes = np.sqrt(squares.filled(0)).reshape(len(samples), -1)
     usual = np.quantile(sizes, 0.75, axis=0, method="lower")
     return sizes, np.where(usual > 0, usual, np.inf), np.asarray(peaks)  # 0: the field is sparse

@@ -152,7 +152,7 @@ def _match_by_position(space: list[_NamedAxis], first: list[_NamedAxis]) -> list
         if is_same and ours not in paired and theirs in free:
             paired[ours] = free.pop(theirs)
     rest = iter(free.values())
-    return [paired.get(number) or next(rest) for number in range(len(space))]
+    return [paired[n] if n in paired else next(rest) for n in range(len(space))]
 
 
 def _match_space(

@@ -91,10 +91,12 @@ def test_a_few_samples_determine_a_scale(peak, column, view, expected):
     assert expected in text and bool(text) == bool(expected)
 
 
-def test_a_partial_search_is_stated(monkeypatch):
+def test_a_partial_search_is_stated(monkeypatch, capsys):
     write(1e18)
     monkeypatch.setattr("mpidl.data.prepare.outliers.SEARCH_BYTES", 1)
     assert "only 8 evenly spaced" in list_warnings("flow")
+    monkeypatch.setattr("mpidl.data.prepare.outliers.MAX_SAMPLE_BYTES", 1)
+    assert not list_warnings("flow") and "too large to be searched" in capsys.readouterr().err
 
 
 @pytest.mark.ci
