@@ -48,7 +48,11 @@ from mpidl.modeling.build import (
 from mpidl.modeling.custom_loss import (
     parameter_layers,
 )
-from mpidl.modeling.fields.former_axes import warn_of_former_axes, warn_of_staggered_axes
+from mpidl.modeling.fields.former_axes import (
+    warn_of_former_axes,
+    warn_of_rearranged_weights,
+    warn_of_staggered_axes,
+)
 from mpidl.modeling.inputs import Inputs, choose_task, read_learned_grids
 from mpidl.modeling.matching import (
     Levels,
@@ -418,6 +422,8 @@ def _build_standard_model(
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
+        if context.is_root:
+            warn_of_rearranged_weights(config, task)
         if context.is_root and not config.data.spatial_axes and config.data.named_axes is not False:
             warn_of_former_axes(task, readers_of(reader)[0].manifest)
     if saved.statistics is not None:

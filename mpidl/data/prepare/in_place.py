@@ -201,9 +201,13 @@ def _list_shards(table: SampleTable, fields: Mapping[str, Field]) -> tuple[Shard
 
 
 def find_slow_files(
-    source: Source, fields: Mapping[str, Field], skipped: Collection[str]
+    source: Source, fields: Mapping[str, Field], skipped: Collection[Path]
 ) -> dict[str, dict[str, Any]]:
-    """Return the read costs and the h5repack command for each file with a slow chunk layout."""
+    """Return the read costs and the h5repack command for each file with a slow chunk layout.
+
+    Args:
+        skipped: Folders of shards, whose layout is fast, but whose headers may be damaged.
+    """
     arrays: dict[str, list[str]] = {}
     for known in (source.metadata.get(name, {}) for name in fields):
         stored = known.get("slice")
@@ -213,7 +217,7 @@ def find_slow_files(
     slow = {}
     for name, datasets in arrays.items():
         path = absolute_path(Path(name))
-        if str(path) in skipped:
+        if path.parent in skipped:
             continue
         with reading(path), open_file(path) as file:
             layouts = {

@@ -220,7 +220,8 @@ def _plan(
             }
         name = next(iter(sources))
         shards = find_source_shards(s.file for p in splits.values() for s in p.manifest.shards)
-        slow = find_slow_files(sources[name], splits[name].manifest.fields, shards)
+        folders = {Path(file).parent for file in shards}
+        slow = find_slow_files(sources[name], splits[name].manifest.fields, folders)
         return _Plan(
             splits, slow, {str(text): isinstance(text, WarningText) for text in notes}, shards
         )

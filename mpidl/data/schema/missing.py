@@ -86,6 +86,7 @@ class MissingValues:
     filled: int = 0
     first: int = -1
 
+    @np.errstate(over="ignore", invalid="ignore")  # the sum of finite values may overflow
     def add(
         self, array: NDArray[Any], fill: Fill | None, numbers: NDArray[np.int64]
     ) -> NDArray[Any]:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 
 from mpidl.config import Config
 from mpidl.config.defaults import has_default
 from mpidl.data.schema.axes import FieldAxes, channel_shape
 from mpidl.data.schema.field import Field, Shape
+from mpidl.data.schema.grid import NO_GRID
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.sources.grids.space import count_space, name_space
 from mpidl.log import logger
 from mpidl.modeling.fields.arrangement import has_any_space
 from mpidl.modeling.fields.levels import read_manifest_levels
-from mpidl.modeling.inputs import choose_model_fields
+from mpidl.modeling.inputs import choose_model_fields, read_learned_spec
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
 
@@ -54,6 +56,27 @@ def warn_of_staggered_axes(config: Config, manifest: Manifest) -> None:
             f"{', '.join(names)} are transposed or taken for channels\n  what to do: begin a new "
             'run with defaults = "0.12", which matches such axes by position'
         )
+
+
+def warn_of_rearranged_weights(config: Config, task: Task) -> None:
+    """Log a warning if `model.weights` was trained before staggered axes were matched."""
+    weights = Path(config.model.weights or "")
+    if not (has_default(config.defaults, "staggered_axes") and weights.is_file()):
+        return
+    spec = task.spec
+    if not ((learned := read_learned_spec(config)) and learned.grids and spec.grids):
+        return
+    before = {field.name: field.order for field in (*learned.features, *learned.target.fields)}
+    for field in (*spec.features, *spec.target.fields):
+        axes = {
+            grids.fields.get(field.name, NO_GRID).names for grids in (spec.grids, learned.grids)
+        }
+        order = before.get(field.name, ())
+        if len(axes) == 1 and len(order) == len(field.order) and order != field.order:
+            logger.warning(
+                f"model.weights was trained with the axes of {field.name!r} in another order"
+                "\n  what to do: train without it, or set defaults as in its run"
+            )
 
 
 def _order_space(fields: Mapping[str, Field], named: Mapping[str, Field]) -> dict[str, Shape]:

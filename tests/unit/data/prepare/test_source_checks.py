@@ -58,8 +58,9 @@ def test_a_touched_shard_stays_valid_unless_it_has_changed():
         Reader("view", verify=False)
 
 
+@pytest.mark.parametrize("selection", ["", "--isel x=::2"])
 @pytest.mark.parametrize("part", ["u", "time", "header"])
-def test_the_warning_shows_how_to_omit_a_damaged_shard(part, capsys):
+def test_the_warning_shows_how_to_omit_a_damaged_shard(part, selection, capsys):
     if part == "header":
         SHARD.write_bytes(bytes(512) + SHARD.read_bytes()[512:])
     else:
@@ -67,7 +68,7 @@ def test_the_warning_shows_how_to_omit_a_damaged_shard(part, capsys):
     assert (index(f"flow {PAIRS}") == 0) == (part == "u")
     messages = capsys.readouterr().err
     assert f"{SHARD} does not match" in messages
-    assert index(f"flow {PAIRS} {find_selections(messages)}") == 0
+    assert index(f"flow {PAIRS} {selection} {find_selections(messages)}") == 0
     assert "warning" not in capsys.readouterr().err
     assert read_dataset("view")[0]["u"][:, 0].tolist() == [2, 3, 4, 10, 11, 12]
 

@@ -1,5 +1,7 @@
 """The fields of a staggered grid reach the model like fields that share their axes."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -75,6 +77,9 @@ def test_a_model_keeps_the_arrangement_of_its_run(defaults, point, capsys):
     weights[0, 2, 5] = 1
     gradient = mpidl.load_model("run").gradient(dict.fromkeys("uv", weights), weights)
     assert np.argwhere(gradient["u"][0]).tolist() == [point]
+    model["weights"] = str(max(Path("run/checkpoints").glob("step-*.h5")))
+    mpidl.fit("faces", model=model, epochs=1, defaults="0.12", verbose=False)
+    assert ("another order" in capsys.readouterr().err) == (defaults == "0.11")
 
 
 @pytest.mark.ci
