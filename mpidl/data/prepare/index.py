@@ -33,9 +33,9 @@ from mpidl.data.prepare.fields import (
 from mpidl.data.prepare.in_place import PlacedSplit, find_slow_files, place_samples
 from mpidl.data.prepare.planning import SampleChoice, plan_samples
 from mpidl.data.prepare.source_checks import (
-    explain_failure,
     find_mismatches,
     find_source_shards,
+    list_source_defects,
     warn_of_mismatches,
 )
 from mpidl.data.prepare.writer import write_origins
@@ -167,7 +167,7 @@ def _abandon(unfinished: Path, error: MpidlError, paths: Sequence[Path], context
     if context.is_root:
         shutil.rmtree(unfinished, ignore_errors=True)
         with suppress(MpidlError):
-            for text in explain_failure(error, paths):
+            for text in list_source_defects(error, paths):
                 logger.warning(text)
     if error.agreed:
         context.barrier()  # a rank that exits would end the job before these warnings

@@ -74,7 +74,7 @@ def warn_of_mismatches(
     return [WarningText(text)]
 
 
-def explain_failure(error: MpidlError, paths: Sequence[Path]) -> list[str]:
+def list_source_defects(error: MpidlError, paths: Sequence[Path]) -> list[str]:
     """Return warnings about defects of the source datasets that may explain an error."""
     manifests = {path: manifest for path in paths if (manifest := load_published(path))}
     warnings = []

@@ -17,7 +17,7 @@ from mpidl.cluster.records import Submission, load_records, save_script
 from mpidl.collectives.dispatch import TABLE_VERSION, load_table
 from mpidl.data.loading.legacy_sampler import FormerSampler
 from mpidl.data.loading.sampler import sample_numbers
-from mpidl.data.prepare.growing.records import DIRECT_VERSION
+from mpidl.data.prepare.growing.records import GRIDS_FILE_VERSION
 from mpidl.data.schema import manifest
 from mpidl.data.storage.described.origins_file import load_origins, with_origins
 from mpidl.errors import DataError
@@ -43,7 +43,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         "sample origins": STAMP_VERSION,
         "file event": STAMP_VERSION,
         "job record": STAMP_VERSION,
-        "writer record": DIRECT_VERSION,
+        "writer record": GRIDS_FILE_VERSION,
         "run outcome": STAMP_VERSION,
         "flight record": int(flight.MAGIC[-1:]),
         "flight file": int(flight.NODE_MAGIC[-1:]),
@@ -55,7 +55,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         if kind == "data set":
             del versions[versions.index(manifest.PLAIN_VERSION) : -1]  # read without a migration
         elif kind == "writer record":
-            del versions[0]
+            del versions[:-1]
         assert [(kind, one) for one in versions[:-1]] == [key for key in STEPS if key[0] == kind]
 
 
