@@ -189,9 +189,8 @@ class Task(ABC):
                 f"{number} ({known[number]})" if number < len(known) else str(number)
                 for number in field.absent
                 if number < (self.spec.target.classes or 0) and number != ignored
-                if number or known  # labels often count from 1
             ]
-            if absent:
+            if absent not in ([], ["0"]):  # labels often count from 1
                 shown = ", ".join(absent[:10]) + (", ..." if len(absent) > 10 else "")
                 label = name_in_source(name, self._planned_label_columns)
                 note(
