@@ -58,6 +58,8 @@ bench first-epoch 300 python scripts/bench/overhead/first_epoch.py
 bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
 bench writer 900 python scripts/bench/data/writer.py
+bench plain-reading 600 python scripts/bench/data/plain_peers.py reading
+bench plain-copying 600 python scripts/bench/data/plain_peers.py copying
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench accuracy 3600 python scripts/bench/accuracy.py

@@ -1,0 +1,144 @@
+"""The first epoch, staging and `mpidl shard` beside the few lines that a user would write instead.
+
+    python scripts/bench/data/plain_peers.py reading|copying
+
+The data are synthetic, and TMPDIR must be on a disk. The peers check nothing. The contenders
+alternate on all cores, and the tables have medians.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import chdir, closing
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+import mpidl
+from mpidl.data import LaneSampler, Loader, Reader
+from mpidl.data.staging.stage import stage
+from mpidl.data.storage.locations import StageConfig
+from mpidl.data.storage.verification import ChecksumPolicy
+from mpidl.files import sync, sync_tree
+
+ROUNDS = int(os.environ.get("ROUNDS", "7"))
+VOLUMES = (12, 128, 128, 128, 4), "i2"
+IMAGES = (832, 256, 256, 3), "u1"
+MAPS = (1024, 180, 360), "f4"
+READING = {  # shape, dtype, batch size, and the window of a full-size job
+    "volumes, 17 MB": (*VOLUMES, 1, 1),
+    "images, 197 kB": (*IMAGES, 8, 13),
+    "token sequences, 4 kB": ((49_152, 2049), "u2", 16, 1017),
+    "table rows, 160 B": ((1 << 20, 40), "f4", 2048, 136),
+}
+CONVERT = """
+import os, h5py, numpy
+raw = numpy.load("raw.npy", "r")
+with h5py.File("out/0.h5", "w") as file:
+    stored = file.create_dataset("x", raw.shape, raw.dtype)
+    step = (8 << 20) // raw[0].nbytes
+    for start in range(0, len(raw), step):
+        stored[start : start + step] = raw[start : start + step]
+    file.flush()
+    os.fsync(file.id.get_vfd_handle())
+"""
+Action = Callable[[], object]
+rng = np.random.default_rng(0)
+ENVIRONMENT = dict(os.environ)  # before MPI adds the variables of this process
+
+
+def run_python(*arguments: str) -> None:
+    subprocess.run([sys.executable, *arguments], check=True, capture_output=True, env=ENVIRONMENT)
+
+
+def shard(folder: str) -> None:
+    run_python("-m", "mpidl", "shard", "raw.npy", "--out", folder, "--overwrite")
+
+
+def create_data(shape: tuple[int, ...], dtype: str) -> None:
+    np.save("raw.npy", rng.integers(255, size=shape, dtype=np.uint8).astype(dtype))
+    sync(Path("raw.npy"))
+    shard("data")
+
+
+def compare(title: str, contenders: Sequence[Action], prepare: Action = bool) -> None:
+    """Print a row for a peer and mpidl. The first round only warms them up."""
+    seconds = np.empty((2, 1 + ROUNDS))
+    for number in range(1 + ROUNDS):
+        for row, contender in enumerate(contenders):
+            prepare()
+            np.ones(1 << 25)  # in a virtual machine, the first use of free memory is slow
+            start = time.perf_counter()
+            contender()
+            seconds[row, number] = time.perf_counter() - start
+    peer, ours = Path("raw.npy").stat().st_size / 2**20 / seconds[:, 1:]
+    low, median, high = np.quantile(ours / peer, [0, 0.5, 1])
+    rates = f"{np.median(peer):,.0f} | {np.median(ours):,.0f}"
+    print(f"| {title} | {rates} | {median:.2f} ({low:.2f} to {high:.2f}) |", flush=True)
+
+
+def read_memmap(batch: int) -> None:
+    mapped = np.load("raw.npy", "r")
+    for rows in rng.permutation(len(mapped)).reshape(-1, batch):
+        mapped[rows]
+
+
+def read_shards(batch: int, window: int) -> None:
+    with Reader("data", verification=ChecksumPolicy(0)) as reader:  # as for a large dataset
+        sampler = LaneSampler(len(reader), batch, window=window, order="blocks")
+        with closing(Loader(reader, sampler)) as loader:
+            samples = sum(each.count for each in loader.epoch(0))
+        assert samples == len(reader)
+
+
+def evict_files() -> None:
+    for path in (Path("raw.npy"), *Path("data").iterdir()):
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def compare_reading() -> None:
+    print("| samples | from | `np.memmap`, MiB/s | mpidl, MiB/s | speedup (range) |")
+    for title, (shape, dtype, batch, window) in READING.items():
+        create_data(shape, dtype)
+        contenders = partial(read_memmap, batch), partial(read_shards, batch, window)
+        compare(f"{title} | the disk", contenders, evict_files)
+        compare(" | the page cache", contenders)
+
+
+def clear_output() -> None:
+    shutil.rmtree("out", ignore_errors=True)
+    Path("out").mkdir()
+    sync(Path("out"))  # so that no contender pays for the deletion
+
+
+def copy_shards() -> None:
+    sync_tree(shutil.copytree("data", Path("out/data")))
+
+
+def stage_shards() -> None:
+    places = [str(Path("data").absolute())]
+    with closing(stage(places, StageConfig(folder="out"), mpidl.init(), verify=True)) as staging:
+        staging.wait()
+
+
+def compare_copying() -> None:
+    print("| work | peer | peer, MiB/s | mpidl, MiB/s | speedup (range) |")
+    for title, form in (("253 MiB of float32 maps", MAPS), ("156 MiB of uint8 images", IMAGES)):
+        create_data(*form)
+        contenders = partial(run_python, "-c", CONVERT), partial(shard, "out/data")
+        compare(f"`mpidl shard`, {title} | h5py", contenders, clear_output)
+    create_data(*VOLUMES)
+    compare("staging 192 MiB on one node | a copy", (copy_shards, stage_shards), clear_output)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        {"reading": compare_reading, "copying": compare_copying}[sys.argv[1]]()
