@@ -107,9 +107,11 @@ class CsvImporter(TableImporter):
             name = name.removesuffix(packed)
         if not path.is_file() or name.endswith(cls.SUFFIXES):
             return path.is_file()
+        if not name.endswith(_TEXTS):  # spares other formats a slow import
+            return False
         from mpidl.data.tables.text.opening import is_table
 
-        return name.endswith(_TEXTS) and is_table(path)
+        return is_table(path)
 
     @classmethod
     def open(

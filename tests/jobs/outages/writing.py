@@ -16,7 +16,7 @@ import mpidl
 from mpidl.data import ShardWriter
 from mpidl.data.prepare.growing import choice
 from mpidl.errors import OUTAGE_CODES, MpidlError, outage_code
-from mpidl.files import outages
+from mpidl.files import early_sync, outages
 from mpidl.storage import Operation
 from tests.jobs.outages.injector import PLAN, arm, set_plan
 from tests.support.data.simulations import DIRECT, Simulation, read_dataset
@@ -104,7 +104,15 @@ def replace_samples(options, **plan):
     assert read_dataset(root / "set")[0]["x"].tolist() == [0] * ("append" in options) + [1, 2]
 
 
+def sync_small_files_early():
+    """Each sync waits for the previous one, so that a job repeats the file calls of its trial."""
+    start = early_sync.BackgroundSync.start
+    early_sync.BackgroundSync.start = lambda background: background.finish() or start(background)
+    early_sync.SYNC_BYTES = 1000
+
+
 def main():
+    sync_small_files_early()
     context = mpidl.init()
     for argument in sys.argv[1:]:
         text, fault = argument.split(":")

@@ -63,8 +63,8 @@ class CommonShards:
         context = ranks.context
         with ranks.working():
             tallies = shard.end_samples()
-            shard.pages.sync()
-            shard.pages.file.close()
+            if context.nodes > 1:  # on one host, the ranks sync while rank 0 computes the index
+                shard.close()
         written = gather_to_root(context.comm, shard.pages.summarize(), WrittenPages)
         tallies = reduce_typed(context, tallies, Tallies, lambda *pair: join_tallies(pair))
         with ranks.working():
@@ -72,6 +72,8 @@ class CommonShards:
                 for other in written[1:]:
                     shard.pages.adopt(other)
                 entry = shard.complete()
+            else:
+                shard.close()
         if context.nodes > 1 and context.size > 1:
             with ranks.working():
                 retry_io(shard.pages.read_back)

@@ -78,6 +78,10 @@ class OpenShard:
         self.pages.write(metadata.head, 0)
         self.pages.write(metadata.tail, metadata.size - len(metadata.tail))
         location, size = self.pages.append_index(metadata.size, metadata.arrays)
+        self.close()
+        return Shard(self.pages.file.path.name, self.rows, size, index=location)
+
+    def close(self) -> None:
+        """Sync this rank's pages, and close the file until the next write."""
         self.pages.sync()
         self.pages.file.close()
-        return Shard(self.pages.file.path.name, self.rows, size, index=location)
