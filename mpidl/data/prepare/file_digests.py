@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from concurrent.futures import CancelledError, Future
+from functools import partial
 from pathlib import Path
 
 from mpidl.comm import phases
@@ -13,6 +14,7 @@ from mpidl.files.threads import OptionalThread
 from mpidl.storage import content_sha256
 
 HASH_THREADS = 4  # keep up with one writing thread
+HASH_BYTES = 512 << 10  # each thread's buffer; the files are in the page cache
 
 
 class FileDigests:
@@ -44,8 +46,9 @@ class FileDigests:
             thread.shutdown()
 
     def _hash(self, path: Path) -> str:
+        attempt = partial(content_sha256, path, self._after_block, HASH_BYTES)
         with reading(path):
-            return retry_io(lambda: content_sha256(path, self._after_block), self._after_block)
+            return retry_io(attempt, self._after_block)
 
     def _after_block(self) -> None:
         phases.note_progress()

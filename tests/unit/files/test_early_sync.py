@@ -154,11 +154,11 @@ def test_files_are_hashed_on_spare_cores_despite_an_outage(context, cores, expec
     serial = shard(context, 1)
     threads = set()
 
-    def hash_file(path, after_block, original=file_digests.content_sha256):
+    def hash_file(*arguments, original=file_digests.content_sha256):
         if threading.current_thread() not in threads:
             threads.add(threading.current_thread())
             raise OSError(errno.ESTALE, "Stale file handle")
-        return original(path, after_block)
+        return original(*arguments)
 
     monkeypatch.setattr(file_digests, "content_sha256", hash_file)
     assert shard(context, cores) == serial
