@@ -56,7 +56,7 @@ TARGETS = [
         "data/prepare/test_growing.py data/prepare/test_writer_histories.py "
         "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py "
         "data/prepare/test_writer_direct.py data/prepare/test_writer_recovery.py "
-        "data/prepare/test_placing.py",
+        "data/prepare/test_placing.py files/test_early_sync.py files/test_durability.py",
     ),
     _group(
         "sync/asynchronous sync/synchronous/averaging sync/synchronous/gossip "
@@ -65,7 +65,7 @@ TARGETS = [
     ),
     _group("fleet", "fleet"),
     _group("task/rounding", "train/state/test_rewritten_data.py fleet/test_state.py"),
-    _group("data/staging", "data/staging"),
+    _group("data/staging", "data/staging files/test_early_sync.py"),
     _group(
         "distributed/paddle/calls distributed/paddle/spelling distributed/paddle/tasks",
         "collectives/test_paddle_calls.py",
@@ -79,7 +79,8 @@ TARGETS = [
         "config/suggest/fields modeling/fields/former_axes modeling/baselines/groups "
         "task/constants report/causes",
         "data/prepare/test_joining.py data/sources/test_bad_chunks.py report/test_curves.py "
-        "modeling/fields/test_sweeps.py modeling/test_groups.py train/state/test_rewritten_data.py",
+        "modeling/fields/test_sweeps.py modeling/test_groups.py train/state/test_rewritten_data.py "
+        "modeling/fields/test_staggered.py",
     ),
     _group(
         "inference/any_model inference/copies inference/trained_spec inference/export/grid "
@@ -88,7 +89,7 @@ TARGETS = [
         "inference/test_copies.py inference/test_export_grid.py inference/test_untrained.py "
         "modeling/test_disclosure.py nn/test_printing.py api/test_rendering.py "
         "models/weights optim/test_subnormals.py files/test_weight_index.py nn/test_dtypes.py "
-        "inference/test_trained_threads.py inference/test_trained_spec.py",
+        "inference/test_trained_threads.py inference/test_trained_spec.py modeling/test_lock.py",
     ),
     _group(
         "launch/copies launch/paddle launch/remedies",

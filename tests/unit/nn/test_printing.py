@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from mpidl import create_ops, nn
+from mpidl.nn.printing import format_call
 
 
 @pytest.mark.parametrize(
@@ -38,3 +39,24 @@ def test_a_model_prints_its_sizes_and_layers():
         "  dense2: Dense(units=2)",
         ">",
     ]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"stride": (1, 1), "size": (2, 3)}, ""),
+        ({"stride": (1, 2)}, "stride=(1, 2)"),
+        ({"stride": ()}, "stride=()"),
+        ({"size": [0] * 12}, f"size={[0] * 12}"),
+        ({"size": {"a": [0] * 13}}, "size={'a': <13 items>}"),
+        ({"size": ["a"] * 13}, f"size={['a'] * 13}"),
+        ({"size": "a" * 75}, f"size='{'a' * 75}'"),
+        ({"size": "a" * 76}, f"\n  size='{'a' * 76}',\n"),
+    ],
+)
+def test_defaults_are_omitted_and_long_values_are_shortened(arguments, text):
+    class Pool:
+        def __init__(self, stride=1, size=(2, 3)):
+            pass
+
+    assert format_call(Pool, arguments) == f"Pool({text})"

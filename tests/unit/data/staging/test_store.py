@@ -194,6 +194,7 @@ def test_a_copy_may_fill_the_disk_up_to_its_reserve(tmp_path, monkeypatch, quota
     with raises(DataError, match="quota_gib" if quota_gib else "the disk"):
         store.hold(original("b", 3 * MIB + 1))
     store.hold(original("b", 3 * MIB))
+    assert measure(store.folder).free <= 2 * MIB  # it is reserved
     assert not list(store.folder.glob(f"{original('a').key}*"))
     assert [path.stat().st_mode & 0o077 for path in (store.folder, store.folder / "lock")] == [0, 0]
 

@@ -105,6 +105,19 @@ def test_a_prefix_is_stripped_only_from_all_names_and_never_merges_two():
 
 
 @pytest.mark.core
+@pytest.mark.parametrize("has_hparams", [False, True])
+def test_only_changed_hyperparameters_are_named(has_hparams, capsys):
+    saved = {"rate": 1.0, "act": "gelu", "depth": 3, "name": "a b", "sizes": [1], "unknown": 1}
+    torch.save({"state_dict": {}, "hyper_parameters": saved}, "a.ckpt")
+    now = {"rate": 1, "act": "relu", "depth": 2, "name": "", "sizes": (1,)}
+    module = argparse.Namespace(**{"hparams": now} if has_hparams else now | {"hparams": {}})
+    for compared in None, module:
+        read_state_dict(Path("a.ckpt"), compared)
+    advice = capsys.readouterr().err.partition("set ")[2]
+    assert advice == "model.act=gelu model.depth=3 model.'name=\"a b\"'\n"
+
+
+@pytest.mark.core
 def test_safetensors_whose_length_looks_like_a_pickle():
     for name, start in ("a.bin", b"{}"), ("a.safetensors", b" {}"):
         Path(name).write_bytes(b"\x80\x02" + bytes(6) + start)

@@ -1,0 +1,236 @@
+"""The rules of the asynchronous strategies apart from the updates: claims, limits and counts."""
+
+import numpy as np
+import pytest
+from numpy.testing import assert_allclose
+
+from mpidl import optim
+from mpidl.compat.differences import Difference
+from mpidl.errors import ConfigError
+from mpidl.nn.rows import TableRows
+from mpidl.sync import STRATEGIES, RunInfo
+from mpidl.sync.asynchronous import corrections
+from mpidl.sync.asynchronous.parameter_server import protocol
+from mpidl.sync.asynchronous.parameter_server.layout import ServerLayout
+from tests.support.raising import raises
+from tests.support.strategies.traced import build_parameters, start_strategy
+from tests.support.thread_nodes import on_nodes
+
+SERVERS = ["parameter_server", "one_sided_server"]
+NAMES = [*SERVERS, "hogwild", "async_gossip"]
+
+
+def start(name, context, has_tables=False, optimizer=optim.SGD, **options):
+    parameters = build_parameters(8, has_tables=has_tables)
+    return start_strategy(name, options, parameters, context, optimizer)
+
+
+def iterate(strategy, budget):
+    strategy.begin_epoch(budget)
+    strategy.serve()
+    yield from iter(strategy.next_step, None)
+    strategy.end_epoch()
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_what_each_strategy_declares(name):
+    kind = STRATEGIES[name]
+    features = kind._features(kind.Options())
+    assert features["asynchronous"] and not kind.runs_in_lockstep(kind.Options())
+    assert features.get("optimizing_server", False) == (name == SERVERS[0])
+    assert name == "hogwild" or not features["remote_windows"]
+    kind.check(kind.Options(), RunInfo(ranks=0))
+    for ranks, remedy in [(1, "start 2 ranks"), (2, "at most 1")] * (name in SERVERS):
+        with raises(ConfigError, setting="sync.servers", match=remedy):
+            kind.check(kind.Options(servers=2), RunInfo(ranks=ranks))
+
+
+def test_the_options_of_a_server_are_features():
+    kind, keys = STRATEGIES[SERVERS[0]], ("no_staleness", "several_servers")
+    for options, expected in ({"staleness": 0}, [1, 0]), ({"staleness": 1, "servers": 2}, [0, 1]):
+        assert [*map(kind._features(kind.Options(**options)).get, keys)] == expected
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_the_former_rates_follow_the_switch_and_the_checkpoint(name, is_restored, monkeypatch):
+    def run(context):
+        strategy = start(name, context)
+        rule = strategy._corrections
+        assert rule.is_enabled != is_restored
+        assert rule.warns == (context.rank == 0 or context.rank == strategy.workers)
+        strategy.load_state(optim.RunState())
+        assert rule.is_enabled != is_restored
+        strategy.load_state(optim.RunState({"legacy_updates": np.ones(1)}))
+        assert not rule.is_enabled and "legacy_updates" in strategy.state().shared
+
+    monkeypatch.setattr(Difference, "is_restored", is_restored)
+    on_nodes((0, 0, 0), run)
+
+
+def test_the_noise_is_estimated_at_an_interval_and_a_correction_warns_once(monkeypatch):
+    counts, warnings = [], []
+    monkeypatch.setattr(corrections, "estimate_noise", lambda _, count: counts.append(count) or 0.5)
+    monkeypatch.setattr(Difference, "warn", warnings.append)
+    parameters, every = build_parameters(8), corrections.ESTIMATE_EVERY
+    adam = optim.Adam(parameters, parameters.ops)
+    for workers in 1, 2:
+        rules = [corrections.UpdateCorrections(workers, True, warns=True) for _ in range(3)]
+        for adam.count in range(0, 4 * every + 1, 2):
+            rules[0].rate_factor(adam, 2)
+        assert rules[1].look_ahead(adam) == pytest.approx(0.9 * (2 * workers - 1))
+        assert (rules[2].node_factor(workers), rules[2].look_ahead(None)) == (workers, 0)
+        assert len(warnings) == 3 * (workers - 1)
+    assert counts == [0, every, 2 * every]
+
+
+@pytest.mark.parametrize("servers", [1, 2, 3, 5, 9])
+def test_each_element_has_one_server_and_dense_ones_are_spread_evenly(servers):
+    parameters = build_parameters(40, has_tables=True)
+    layouts = [ServerLayout.of(parameters, index, servers) for index in range(servers)]
+    owned = [index for layout in layouts for piece in layout.pieces for index in range(*piece)]
+    assert sorted(owned) == [*range(parameters.length)]
+    assert all(start < stop for layout in layouts for start, stop in layout.dense + layout.pieces)
+    assert np.ptp([layout.dense_length for layout in layouts]) <= 1
+
+
+def test_a_worker_that_has_left_or_joined_again_gets_no_answer():
+    clocks = protocol.Clocks(None)
+    for forget in clocks.leave, clocks.join, lambda worker: clocks.restart([]):
+        clocks.ask(3)
+        forget(3)
+        assert not clocks.release()
+
+
+@pytest.mark.parametrize(("repeats", "warnings"), [(3, 0), (4, 1)])
+def test_a_skipped_step_is_repeated_and_many_repeats_get_one_warning(
+    repeats, warnings, monkeypatch, capfd
+):
+    def run(context):
+        strategy, tickets = start(SERVERS[0], context), []
+        for ticket in iterate(strategy, 2):
+            tickets.append(ticket)
+            if tickets.count(ticket) == repeats:
+                strategy.apply_gradients(0.1, None)
+        return tickets
+
+    monkeypatch.setattr(protocol, "MANY_REPEATS", 3)
+    assert on_nodes((0, 1), run)[0] == [0] * repeats + [1] * repeats
+    assert capfd.readouterr().err.count("the same step") == warnings
+
+
+@pytest.mark.parametrize("staleness", [0, 1])
+def test_a_used_up_step_advances_the_clock_and_adds_no_staleness(staleness):
+    def run(context):
+        strategy, served = start(SERVERS[0], context, staleness=staleness), []
+        strategy._uses_up_skipped_steps = True
+        strategy._on_served_gradient = served.append
+        for ticket in [ticket for _ in range(2) for ticket in take_epoch(strategy)]:
+            taken.append((ticket, context.rank))
+        return served, strategy.report()
+
+    def take_epoch(strategy):
+        for ticket in iterate(strategy, 8):
+            strategy.context.comm.job.sleep(0.01)
+            yield ticket
+            if strategy.context.rank or ticket > 5:
+                strategy.apply_gradients(0.1, None)
+
+    taken = []
+    served, report = on_nodes((0, 0, 0), run, latency=0)[2]
+    assert served == [*range(1, 9)] * 2 and sum(rank for _, rank in taken) == 8
+    assert report["applied"] == 10 and max(report["staleness"]) <= 2 * staleness
+
+
+@pytest.mark.parametrize("name", SERVERS)
+@pytest.mark.parametrize("threads", [False, True])
+def test_an_overlapping_worker_lacks_exactly_its_last_update(name, threads):
+    def run(context):
+        options = {"overlap": True}
+        strategy = start_strategy(name, options, build_parameters(8), context, momentum=0)
+        assert strategy._corrections.overlap == threads
+        seen = []
+        for _ in range(2):  # without `synchronize`, so an epoch must begin with a pull
+            for _ in iterate(strategy, 3):
+                seen.append(strategy.parameters.values[0])
+                strategy.parameters.gradients[...] = -1
+                strategy.apply_gradients(1, strategy.optimizer.step)
+            strategy.parameters.values[...] = 0
+        return seen
+
+    expected = [1, 1, 2, 4, 4, 5] if threads else [1, 2, 3, 4, 5, 6]
+    assert on_nodes((0, 0), run, threads=threads)[0] == expected
+
+
+def test_the_end_of_an_epoch_ends_a_claim_and_each_load_is_counted():
+    def run(context):
+        strategy = start(SERVERS[0], context)
+        versions = [strategy._master_copy_version]
+        strategy.begin_epoch(5)
+        strategy.serve()
+        strategy.next_step()
+        strategy.end_epoch()
+        with raises(ConfigError, match="must assign"):
+            strategy.apply_gradients(0.1, None)
+        for load in bool, strategy.synchronize, strategy.start:
+            load()
+            versions.append(strategy._master_copy_version)
+        assert len(set(versions)) == 4
+
+    on_nodes((0, 0), run)
+
+
+def test_a_table_counts_its_own_updates_and_bytes_across_a_restart():
+    def run(context):
+        strategy = start(SERVERS[0], context, True, optim.SparseAdam, staleness=0)
+        tables, ids = strategy.parameters.tables, np.array([1, 4])
+        before = strategy.parameters.value("users").copy()
+        for _ in range(2):
+            for ticket in iterate(strategy, 3):
+                tables.fetch("users", ids)
+                tables.gradients = {"users": TableRows(ids, np.ones((2, 2)))} if ticket else {}
+                strategy.apply_gradients(0.1, None)
+            state = strategy.state()
+            strategy._table_counts.clear()
+            strategy.load_state(state)
+        strategy.synchronize()
+        # With the right bias correction, a constant gradient moves a weight by the learning rate.
+        assert_allclose((before - strategy.parameters.value("users"))[ids], 0.4, 1e-5)
+        return strategy.report_sent() - (strategy.server or strategy.worker).sent
+
+    assert on_nodes((0, 0), run) == [6 * (16 + 16) + 4 * (16 + 32), 6 * 32]
+
+
+def test_a_burst_claims_the_remaining_steps_and_has_their_mean_staleness():
+    def run(context):
+        strategy, job = start("hogwild", context), context.comm.job
+        strategy.begin_epoch(9)
+        job.sleep(0.01 * context.rank)
+        tickets = strategy._begin_burst(7 if context.rank else 2)
+        if context.is_root:
+            strategy.apply_gradients(0.1, strategy.optimizer.step)
+            job.sleep(0.02)
+        strategy._end_burst(min(len(tickets), 6))
+        assert not strategy._begin_burst(3)
+        strategy._end_burst(0)
+        strategy.end_epoch()
+        counted = dict(strategy.staleness)
+        for _ in iterate(strategy, 1):
+            strategy.apply_gradients(0.1, strategy.optimizer.step)
+        assert strategy.report()["applied"] == 9
+        return tickets, counted
+
+    assert on_nodes((0, 0), run, latency=0) == [(range(2), {3: 2}), (range(2, 9), {0: 6})]
+
+
+def test_gossip_completes_its_averages_if_a_loop_synchronizes_within_an_epoch():
+    def run(context):
+        strategy = start_strategy("async_gossip", {}, build_parameters(8), context, momentum=0)
+        strategy.begin_epoch(99)
+        strategy.next_step()
+        strategy.parameters.gradients[...] = -2 * context.rank
+        strategy.apply_gradients(1, strategy.optimizer.step)
+        strategy.synchronize()
+        assert not strategy._engine.is_open and strategy.parameters.values[0] == pytest.approx(2)
+
+    on_nodes((0, 1), run)
