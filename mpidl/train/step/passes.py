@@ -9,6 +9,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from mpidl.backend import Array
 from mpidl.comm import phases
@@ -17,6 +18,9 @@ from mpidl.nn.logits import padded_logits
 from mpidl.nn.parameters import Storage
 from mpidl.nn.runtime import Activations
 from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache, find_capture_obstacle, located
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.lean import LeanPasses
 
 
 @dataclass(frozen=True)
@@ -73,6 +77,10 @@ class TrainingPasses:
         self.cache = GraphCache(model)
         self._recorded: dict[tuple[object, ...], _Recorded] = {}
         self._last: weakref.ref[Array] | None = None  # inputs of the last unrecorded pass
+        # A custom loss class may draw random numbers, or return its gradient in any form.
+        is_plain = self.through is model and type(loss).__module__.startswith("mpidl.")
+        self._may_be_lean = is_plain and any(layer.kind == "torch" for layer in model.layers)
+        self._lean: LeanPasses | None = None
 
     def run(self, x: Array, targets: Array, count: int, ready: GradientsReady | None) -> LossResult:
         """Compute the gradients of one micro-batch, divided by `count`.
@@ -101,12 +109,25 @@ class TrainingPasses:
         self, x: Array, targets: Array, count: int, ready: GradientsReady | None
     ) -> LossResult:
         phases.enter("forward")
+        model = self.model
+        if self._lean is not None and len(x) and x.shape[1:] == model.input_shape:
+            x = model._prepare_input(x, takes_ids=model.takes_ids)
+            return self._lean.run(x, targets, count, ready)
         with padded_logits(self.through, self.loss, targets, overwrite=True):
             outputs, backward = self.through.forward(x, train=True)
             result = self.loss(outputs, targets, count)
         self.model.ops.include(phases.enter, "backward")
         backward(result.gradient, ready)
+        if self._may_be_lean:
+            self._may_be_lean = False
+            self._lean = self._find_lean_passes()
         return result
+
+    def _find_lean_passes(self) -> LeanPasses | None:
+        from mpidl.nn.torch.lean import LeanPasses, find_lean_module
+
+        layer = find_lean_module(self.model)
+        return None if layer is None else LeanPasses(layer, self.loss)
 
     def _repeat(self, x: Array, targets: Array, count: int) -> LossResult:
         """Replay the CPU kernel calls recorded for these buffers; record them on second use."""
