@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from mpidl.config import Config, build_config
 from mpidl.config.plan import rounds_micro_batches
@@ -16,8 +16,10 @@ from mpidl.modeling.inputs import choose_task
 from mpidl.nn.model import declare_layers
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.schedule import SCHEDULES, check_plan
+from mpidl.parallel.section import ParallelConfig
 from mpidl.performance.split import DividedTraining
 from mpidl.performance.stages import Blueprint
+from mpidl.train.micro_batches import prefers_one_pass
 from mpidl.train.step.divided import check_divisible
 
 if TYPE_CHECKING:
@@ -64,6 +66,7 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
         zero=getattr(config.sync.options, "stage", 0),
         spread=spread,
         rounds_up=rounds_micro_batches(config.train),
+        has_one_pass=prefers_one_pass(replace(config, parallel=ParallelConfig())),
     )
     defers = _defers_gradients(blueprint)
     return job, lambda mesh: check_mesh(config, task, mesh, defers)

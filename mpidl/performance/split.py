@@ -129,6 +129,7 @@ class DividedTraining:
         zero: ZeRO stage (1 to 3), or 0 if ZeRO is not used.
         spread: Relative standard deviation of the compute time of ranks.
         rounds_up: The setting `train.round_micro_batches`.
+        has_one_pass: Whether only a pipeline uses `micro_batches`, and other meshes one pass.
     """
 
     blueprint: Blueprint
@@ -139,6 +140,7 @@ class DividedTraining:
     zero: int = 0
     spread: float = USUAL
     rounds_up: bool = False
+    has_one_pass: bool = False
 
 
 @dataclass(frozen=True)
@@ -260,6 +262,8 @@ class _Plan:
         self.links = Links(machine, mesh)
         replicas = mesh.data * mesh.expert
         self.micro_batches = passes_per_rank(job.micro_batches, replicas, round_up=job.rounds_up)
+        if job.has_one_pass and mesh.pipeline == 1:
+            self.micro_batches = 1
         self.samples = job.global_batch / replicas / self.micro_batches
         self.state_shards = 1
         if job.zero:  # every stage of ZeRO shards the optimizer's state and work

@@ -1,5 +1,7 @@
 """`configure_optimizers` against plain PyTorch in one process."""
 
+from contextlib import nullcontext
+
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -8,6 +10,7 @@ from torch.nn.functional import mse_loss  # noqa: E402
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E402
 
 from mpidl import checkpoint as ckpt  # noqa: E402
+from mpidl.comm.context import Context  # noqa: E402
 from mpidl.errors import ConfigError, MpidlError  # noqa: E402
 from mpidl.step import StepContext, activate  # noqa: E402
 from tests.ranks.optimization import models  # noqa: E402
@@ -166,6 +169,24 @@ def test_rejected_before_a_step_is_finished(context, shared_path, module, sectio
 def test_error_of_user_code_reaches_all_ranks(context, shared_path, recipe):
     with raises(MpidlError, match="ZeroDivisionError"):
         Job(context, shared_path, "Configured", model={"recipe": recipe}).train()
+
+
+@pytest.mark.ci
+@pytest.mark.host_only
+@pytest.mark.parametrize("failing", [None, "SGD", "lr_scheduler.OneCycleLR"])
+def test_an_optimizer_and_its_scheduler_share_one_check(context, shared_path, monkeypatch, failing):
+    def record(self, error, activity, original=Context.raise_on_all):
+        if activity in ("SGD.step", "the scheduler's step"):
+            checks.append(activity)
+            if failing and context.rank == 1:
+                monkeypatch.setattr(f"torch.optim.{failing}.{method}", lambda *_: 1 / 0)
+        original(self, error, activity)
+
+    checks, method = [], "_init_group" if failing == "SGD" else "get_lr"
+    monkeypatch.setattr(Context, "raise_on_all", record)
+    with raises(MpidlError, match="ZeroDivisionError") if failing else nullcontext():
+        Job(context, shared_path, "Custom", model={"recipe": "nesterov"}).train(steps=3)
+    assert len(checks) == (2 if failing else 3)
 
 
 @pytest.mark.ci("pytorch")

@@ -164,6 +164,16 @@ def test_split_refuses_what_the_run_would(
     assert [way["mesh"]["data"] for way in possible] == [4]
 
 
+def test_split_counts_one_pass_unless_there_is_a_pipeline(run_file, capsys):
+    def plan(setting):
+        main(f"plan {run_file} --json --split --ranks 2 --gflops 50 --set {setting}".split())
+        ways = json.loads(capsys.readouterr().out)["ways"]
+        return [next(way for way in ways if way["mesh"][key] == 2) for key in ("data", "pipeline")]
+
+    one, four = plan("train.micro_batches=1"), plan("train.micro_batches=4")
+    assert plan("defaults=0.12") == [one[0], four[1]] != four
+
+
 @pytest.mark.parametrize(
     "arguments", [["--split"], ["run.toml", "--split"], ["run.toml", "--split", "--ranks", "2..8"]]
 )

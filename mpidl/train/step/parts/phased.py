@@ -60,7 +60,8 @@ class PhasedUpdate:
             self._check_feature("several_optimizers")
         needs_results = bound.reads_loss or self._optimizers.monitors_training
         is_late = bool(self.step.lag) and self._has_checked_monitors and not needs_results
-        report = self._results.defer_error if is_late else None
+        outcomes: list[tuple[Exception | None, str]] = []
+        report = self._choose_report(outcomes, is_late=is_late)
         batches = self._replay(batches) if self._passes.reuses_batch else batches
         results: list[PhaseResult] = []
         rates: dict[int, float] = {}  # of the phases that were not skipped
@@ -89,10 +90,22 @@ class PhasedUpdate:
         if not is_late:
             read()
         self._optimizers.finish_step(step, set(rates), report)
+        if outcomes:
+            self.step.context.raise_on_all(*min(outcomes, key=lambda each: each[0] is None))
         if len(rates) == len(bound.optimizers) and not self._has_checked_monitors:
             self._has_checked_monitors = True
             self._optimizers.check_monitors(step + 1)
         return read
+
+    def _choose_report(
+        self, outcomes: list[tuple[Exception | None, str]], *, is_late: bool
+    ) -> ReportError | None:
+        """Return what takes the errors of optimizers and schedulers; None raises each at once."""
+        if is_late:
+            return self._results.defer_error
+        if self._passes.may_skip or self._passes.reuses_batch:  # further passes may follow
+            return None
+        return lambda error, activity: outcomes.append((error, activity))
 
     def _combine(
         self, results: list[PhaseResult], rates: Mapping[int, float], step: int
