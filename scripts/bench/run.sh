@@ -35,9 +35,9 @@ extra() {  # extra NAME SECONDS COMMAND...: a benchmark that has no table in the
     timeout "$2" "${@:3}" || missing+=("$1: it has failed")
 }
 
-steps() {  # steps OPTION MODEL...: train_step.py for each model
-    for model in "${@:2}"; do
-        mpirun -n 2 python scripts/bench/step/train_step.py --model "$model" ${1:+"$1"} || return
+steps() {  # steps MODEL...: train_step.py for each model
+    for model in "$@"; do
+        mpirun -n 2 python scripts/bench/step/train_step.py --model "$model" || return
     done
 }
 export -f steps
@@ -45,9 +45,8 @@ export -f steps
 is_quiet || echo "no figures will be written while it is: let other programs end first"
 bench launch 900 python scripts/bench/launch.py
 bench state-commit 600 mpirun -n 2 python scripts/bench/data/state_commit.py
-bench module-step 3600 bash -c 'steps --kept mlp cnn gpt'
-bench custom-steps 3600 mpirun -n 2 python scripts/bench/custom_steps.py
-bench train-step 3600 bash -c 'steps "" mlp cnn resnet18 gpt'
+bench module-step 3600 python scripts/bench/modules/run.py
+bench train-step 3600 bash -c 'steps mlp cnn resnet18 gpt'
 bench kernels-train 3600 python scripts/bench/kernels/architectures.py train
 bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench surrogates 600 python scripts/bench/kernels/surrogates.py

@@ -9,9 +9,6 @@ one of them alone, so that neither carries the other's libraries.
 
 DDP uses the fused optimizer, gradients that are views of its buckets, and malloc set to keep freed
 memory. It is tried with and without channels_last and torch.compile, and the fastest counts.
-
-With --kept the model stays the PyTorch module that DDP trains, and mpidl does the rest; with
---converted `mpidl.nn.from_torch` makes our layers of that module.
 """
 
 from __future__ import annotations
@@ -62,37 +59,6 @@ def build(name: str, context: Context) -> Model:
     )
     model.parameters.initialize(0)
     return model
-
-
-def build_kept(model: Model, context: Context) -> Model:
-    """The same model as a PyTorch module, with the same parameters."""
-    import copy
-
-    from torch_models import twin
-
-    from mpidl.nn.torch.module import TorchModule
-
-    module = twin(model)
-    kept = Model([TorchModule(lambda: copy.deepcopy(module))], model.input_shape, model.ops)
-    kept.parameters.initialize(0)
-    return kept
-
-
-def build_converted(model: Model) -> Model:
-    """The same model by way of PyTorch: our layers for the module, with its parameters."""
-    from torch_models import twin
-
-    from mpidl.nn import from_torch
-
-    return from_torch(twin(model), model.input_shape, model.ops, synchronized=False)
-
-
-def build_ours(name: str, context: Context, way: str) -> Model:
-    """Our model as it is ("layers"), "kept" in PyTorch, or "converted" from there."""
-    model = build(name, context)
-    if way == "converted":
-        return build_converted(model)
-    return build_kept(model, context) if way == "kept" else model
 
 
 Step = Callable[[Any, Any], float]
@@ -205,13 +171,13 @@ def make_text(rng: Any, successor: Any, batch: int) -> tuple[Any, Any]:
     return text[:, :-1].copy(), text[:, 1:].copy()
 
 
-def plain_matmuls(ops: Ops | None) -> dict[str, Step]:
-    """Return each contender's plain sgemm. Without `ops`, mpidl uses PyTorch's, as modules do."""
+def plain_matmuls(ops: Ops) -> dict[str, Step]:
+    """Return each contender's plain sgemm."""
     import torch
 
     a, b, c = torch.randn(3, SGEMM, SGEMM)
     peer = partial(torch.mm, a, b, out=c)
-    ours = peer if ops is None else partial(ops.matmul, a.numpy(), b.numpy(), c.numpy())
+    ours = partial(ops.matmul, a.numpy(), b.numpy(), c.numpy())
     return {
         "mpidl sgemm": lambda *batch: [ours() for _ in range(SGEMM_CALLS)],
         "PyTorch sgemm": lambda *batch: [peer() for _ in range(SGEMM_CALLS)],
@@ -235,7 +201,7 @@ def count_flops(model: Model, *, train: bool) -> float:
     return flops
 
 
-def peak_mib(name: str, contender: str, batch: int, way: str) -> float:
+def peak_mib(name: str, contender: str, batch: int) -> float:
     """Peak resident memory of a process that takes three steps of one contender, alone."""
     clean = {
         key: value
@@ -251,7 +217,6 @@ def peak_mib(name: str, contender: str, batch: int, way: str) -> float:
         str(batch),
         "--alone",
         contender,
-        *([f"--{way}"] if way != "layers" else []),
     ]
     return float(
         subprocess.run(
@@ -260,10 +225,10 @@ def peak_mib(name: str, contender: str, batch: int, way: str) -> float:
     )
 
 
-def alone(name: str, contender: str, batch: int, way: str) -> None:
+def alone(name: str, contender: str, batch: int) -> None:
     begin = time.perf_counter()
     context = init()
-    model = build_ours(name, context, way if contender == "ours" else "layers")
+    model = build(name, context)
     make, lr = our_stepper if contender == "ours" else torch_stepper, MODELS[name][4]
     step = make(context, model, lr)
     batches = make_batches(name, batch, 0)
@@ -290,13 +255,6 @@ def parse() -> argparse.Namespace:
         "--quick", action="store_true", help="compare few losses, and measure no memory"
     )
     parser.add_argument("--json", action="store_true")
-    ways = parser.add_mutually_exclusive_group()
-    ways.set_defaults(way="layers")
-    for way, text in (
-        ("kept", "our model is a PyTorch module too"),
-        ("converted", "our model is made of the PyTorch module by from_torch"),
-    ):
-        ways.add_argument(f"--{way}", dest="way", action="store_const", const=way, help=text)
     parser.add_argument("--alone", choices=["ours", "peer"], help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -337,7 +295,7 @@ def measure_memory(args: argparse.Namespace, batch: int, context: Context) -> di
     """Peak memory in MiB of each contender alone, on the rank that needs most."""
     found = dict.fromkeys(("ours", "peer"), 0.0)
     for contender in found if not args.quick else ():
-        own = peak_mib(args.model, contender, batch, args.way)
+        own = peak_mib(args.model, contender, batch)
         found[contender] = max(context.allgather_object(own, float))
     return found
 
@@ -363,7 +321,7 @@ def main() -> None:
     args = parse()
     batch = args.batch or MODELS[args.model][3]
     if args.alone:
-        alone(args.model, args.alone, batch, args.way)
+        alone(args.model, args.alone, batch)
         return
     context = init()
     memory = measure_memory(args, batch, context)
@@ -372,15 +330,13 @@ def main() -> None:
     flops = batch * count_flops(model, train=True)
     configuration = "eager" if args.quick else choose_configuration(context, model, batches)
     peer = torch_stepper(context, model, lr, configuration)  # before ours changes the parameters
-    if args.way != "layers":
-        model = build_ours(args.model, context, args.way)
     contenders = {"ours": our_stepper(context, model, lr), "peer": peer}
     gap = measure_gap(contenders, batches, context, 4 if args.quick else 50)
     steps = 5 if args.model in ("mlp", "cnn") else 1
     times = measure_times(contenders, batches, context, args.seconds, steps)
     ratios = [theirs / own for own, theirs in zip(times["ours"], times["peer"], strict=True)]
     ours = statistics.median(times["ours"])
-    matmuls = plain_matmuls(None if args.way == "kept" else model.ops)
+    matmuls = plain_matmuls(model.ops)
     rounds = measure_times(matmuls, batches, context, args.seconds / 6, 1)
     rates = sgemm_rates({key: statistics.median(values) for key, values in rounds.items()})
     result = {
