@@ -86,6 +86,8 @@ def test_fit_keeps_the_sizes_that_work(side, is_sized):
         ((16, 16, 2), (8, 8, 2), True),
         ((16, 1), (64, 1), True),
         ((12, 12), (12, 12), False),
+        ((12, 12, 1), (12, 12, 1, 1), False),
+        ((12, 12, 2), (12, 12, 1, 2), False),
         ((12, 12), (3, 3), False),
         ((48, 3), (12, 3), False),
         ((5,), (12, 12), False),
