@@ -32,6 +32,7 @@ READ_BYTES = 16 << 20
 SEARCH_BYTES = 2 << 30  # of a larger field, evenly spaced samples are searched
 MAX_SAMPLE_BYTES = 128 << 20  # measuring a sample takes about ten times its memory
 MAX_SEARCHED = 1 << 20  # samples
+MAX_OMITTED_RANGES = 50  # in a remedy; a heavy tail has thousands of scattered outliers
 SURVEYED = 256  # samples that decide whether to search
 
 
@@ -179,4 +180,6 @@ def _advise_omitting(reader: Reader, outliers: Indices) -> str:
             return f"first separate the runs with {write_option('--read', name, 'series')}"
         option = write_omission("--sel", name, values[outliers].tolist())
         break
+    if option.count(",") > MAX_OMITTED_RANGES:
+        return "omit it with --sel of 'mpidl index' or 'mpidl shard'"
     return f"omit it by passing {option} to 'mpidl index' or 'mpidl shard'"

@@ -48,20 +48,26 @@ def warn_of_windows(steps: Source, windows: Source, group: str) -> list[WarningT
     ordered = windows.places.windows if windows.places else None
     if windows.places is None or ordered is None or (cut := windows.cut) is None:
         return []
-    text = _describe_mixing(steps, ordered, cut, group)
-    text = text or _describe_leads(steps, ordered, cut, is_dated=bool(windows.places.calendar))
+    is_dated = bool(windows.places.calendar)
+    text = _describe_mixing(steps, ordered, cut, group, is_dated=is_dated)
+    text = text or _describe_leads(steps, ordered, cut, is_dated=is_dated)
     return [WarningText(text)] if text else []
 
 
-def _describe_mixing(steps: Source, ordered: WindowPlaces, cut: WindowedSeries, group: str) -> str:
+def _describe_mixing(
+    steps: Source, ordered: WindowPlaces, cut: WindowedSeries, group: str, *, is_dated: bool
+) -> str:
     runs = {name: codes[ordered.numbers] for name, codes in _read_run_columns(steps, group)}
-    if ordered.times is not None and not regular_interval(ordered.times, ordered.stops):
+    is_regular = ordered.times is not None and regular_interval(ordered.times, ordered.stops)
+    if ordered.times is not None and not is_regular:
         rows = np.argsort(ordered.numbers)
         series = np.cumsum(np.append(False, np.diff(ordered.times) < 0))
         rows = rows[np.argsort(series[rows], kind="stable")]
         runs[""] = _number_stretches(ordered.times[rows])[np.argsort(rows)]
     for name, codes in runs.items():
         changes = np.setdiff1d(np.flatnonzero(np.diff(codes)) + 1, ordered.stops)
+        if is_dated and is_regular and name != group and len(changes) > codes.max():
+            continue  # recurring values are a quantity, such as the hourly count "member"
         count = np.count_nonzero(count_within(changes, cut.firsts + 1, cut.span - 1))
         # Other groups, such as years, may follow each other within one series.
         is_interleaved = len(changes) > max(INTERLEAVED * len(codes), codes.max())

@@ -102,6 +102,16 @@ def test_fields_on_different_grids(capsys, inputs, outputs, warns):
         assert "different grids" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("count", [50, 51])
+def test_many_scattered_outliers_are_not_listed(capsys, count):
+    x, y = np.random.default_rng(0).normal(size=(2, 620, 1))
+    y[5 : 10 * count : 10] = 1e4
+    shard_arrays({"x": x, "y": y}, 600, "")
+    command("init data")
+    text = capsys.readouterr().err
+    assert "determine the scale" in text and ("--isel" in text) == (count == 50)
+
+
 def write_scans(axes, channels, dtype):
     rng = np.random.default_rng(0)
     Path("scans").mkdir()

@@ -50,3 +50,12 @@ def test_the_warning_names_the_option(columns, options, expected, tmp_path, monk
     assert main(f"index flow {options} --out pairs".split()) == 0
     warnings = [line for line in capsys.readouterr().err.splitlines() if "warning:" in line]
     assert len(warnings) == bool(expected) and expected in "".join(warnings)
+
+
+@pytest.mark.parametrize(("values", "warns"), [(STEP % 7, False), (RUN, True)])
+def test_a_daily_count_is_no_run(values, warns, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    rows = (f"{np.datetime64('2020-01-01') + n},{value},{n / 3}" for n, value in enumerate(values))
+    (tmp_path / "rides.csv").write_text("\n".join(["date,member,y", *rows]))
+    assert main(["shard", "rides.csv", "--label", "y", "--frames", "3", "--out", "data"]) == 0
+    assert ("--read member=series" in capsys.readouterr().err) == warns
