@@ -112,7 +112,7 @@ class TrainingPasses:
         model = self.model
         if self._lean is not None and len(x) and x.shape[1:] == model.input_shape:
             x = model._prepare_input(x, takes_ids=model.takes_ids)
-            return self._lean.run(x, targets, count, ready)
+            return self._lean.run(x, targets, count, ready, lambda: phases.enter("backward"))
         with padded_logits(self.through, self.loss, targets, overwrite=True):
             outputs, backward = self.through.forward(x, train=True)
             result = self.loss(outputs, targets, count)
