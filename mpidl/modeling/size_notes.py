@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from mpidl.config import Config
 from mpidl.data.schema.axes import channel_shape, channels_of, is_plane
 from mpidl.data.schema.field import MAX_CHANNELS, Field
 from mpidl.data.schema.grid import NO_GRIDS
@@ -19,9 +18,18 @@ from mpidl.task.spec import MAX_STORED_COORDINATE
 from mpidl.task.variables import MAX_LEVELS
 
 
-def note_size_limits(spec: InputSpec, manifest: Manifest, config: Config) -> None:
-    """Log a note for each limit that the training data exceed."""
-    notes = [*_list_scaling(spec, manifest, config), *_list_checks(spec, manifest, config)]
+def note_size_limits(
+    spec: InputSpec, manifest: Manifest, *, by_channel: bool, has_held_out: bool
+) -> None:
+    """Log a note for each limit that the training data exceed.
+
+    Args:
+        by_channel: Whether the settings would scale each input channel by its own statistics.
+    """
+    notes = [
+        *_list_scaling(spec, manifest, by_channel),
+        *_list_checks(spec, manifest, has_held_out),
+    ]
     for note in dict.fromkeys(notes):
         logger.info(note)
 
@@ -36,9 +44,8 @@ def _count_pooled_channels(field: FieldSpec, layout: str) -> int:
     return 0 if channels_of(field.shape) else channel_shape(field.shape, layout)[-1]
 
 
-def _list_scaling(spec: InputSpec, manifest: Manifest, config: Config) -> Iterator[str]:
-    is_automatic = config.data.normalize != "field" and config.data.std is None
-    for field in (*(spec.features if is_automatic else ()), *spec.target.fields):
+def _list_scaling(spec: InputSpec, manifest: Manifest, by_channel: bool) -> Iterator[str]:
+    for field in (*(spec.features if by_channel else ()), *spec.target.fields):
         channels = _count_pooled_channels(field, spec.layout)
         if channels > 1 and manifest.fields[field.name].dtype != "uint8":
             yield (
@@ -60,7 +67,7 @@ def _count_levels(field: Field) -> int:
     return field.shape[names.index("channel")] if "channel" in names else len(field.columns)
 
 
-def _list_checks(spec: InputSpec, manifest: Manifest, config: Config) -> Iterator[str]:
+def _list_checks(spec: InputSpec, manifest: Manifest, has_held_out: bool) -> Iterator[str]:
     for field in spec.features:
         if count_table_columns(field) > MAX_COLUMNS and not manifest.fields[field.name].classes:
             yield (
@@ -74,7 +81,7 @@ def _list_checks(spec: InputSpec, manifest: Manifest, config: Config) -> Iterato
                 f"{field.name!r} has over {MAX_LEVELS} levels or columns, so the verdict pools "
                 "their errors, and those with the largest values decide it"
             )
-    if config.data.held_out and is_too_large_to_compare(manifest.fields):
+    if has_held_out and is_too_large_to_compare(manifest.fields):
         yield "the samples are too large to search the held-out data for copies of training samples"
     for name, grid in (manifest.grids or NO_GRIDS).fields.items():
         for axis, coordinate in grid.coordinates.items():

@@ -417,12 +417,12 @@ def _build_standard_model(
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
-        if context.is_root:
+        if context.is_root and config.data.spatial_axes:
             warn_of_staggered_axes(config, reader.manifest)
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
-        if context.is_root:
+        if context.is_root and config.model.weights:
             warn_of_rearranged_weights(config, task)
         if context.is_root and not config.data.spatial_axes and config.data.named_axes is not False:
             warn_of_former_axes(task, readers_of(reader)[0].manifest)
@@ -510,7 +510,10 @@ def _match_task_and_model(
 
         verify_conversion(reader, task, model)
     say_remarks(model)
-    note_size_limits(task.spec, reader.manifest, config)
+    by_channel = config.data.normalize != "field" and config.data.std is None
+    note_size_limits(
+        task.spec, reader.manifest, by_channel=by_channel, has_held_out=bool(config.data.held_out)
+    )
     warn_of_unresolved_labels(task, model, 'set train.precision = "float64"')
     names = [n for n in task.spec.field_names if reader.fields[n].dtype in ("float16", "float32")]
     if names and model.parameters.dtype == "float64":

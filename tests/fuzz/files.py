@@ -226,6 +226,22 @@ def _origins(folder: Path) -> Target:
     return Target([(dataset / ORIGINS).read_bytes()], by_file(dataset / ORIGINS, read))
 
 
+@target("grids.bin", "mpidl.data.schema.grids_file")
+def _grids(folder: Path) -> Target:
+    from mpidl.data import ShardWriter
+    from mpidl.data.schema.grids_file import GRIDS, load_grids_file, save_grids_file
+
+    with ShardWriter(folder / "set") as writer:
+        writer.describe(axes={"u": ("node",)}, coordinates={"node": np.arange(4.0) ** 2})
+        writer.append(u=np.eye(4))
+    save_grids_file(folder, writer.manifest.grids, None)
+
+    def read(path: Path) -> Any:
+        return load_grids_file(folder, hashlib.sha256(path.read_bytes()).hexdigest())
+
+    return Target([(folder / GRIDS).read_bytes()], by_file(folder / GRIDS, read))
+
+
 @target("run.toml", "mpidl.config.load", "mpidl.migrations.settings_1")
 def _config(folder: Path) -> Target:
     from mpidl.config import load_config

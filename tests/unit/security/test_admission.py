@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -106,9 +107,11 @@ def test_replaced_between_verification_and_use(
 def test_files_in_place_need_checksums(
     tmp_path: Path, data: Path, key: Path, strict: SecurityConfig
 ) -> None:
-    files = [str(path) for path in sorted(data.glob("*.h5"))]
-    for options, words in [([], "no SHA-256"), (["--checksum"], "")]:
-        out = tmp_path / f"index{len(options)}"
+    foreign = shutil.copytree(data, tmp_path / "foreign", ignore=shutil.ignore_patterns("*.json"))
+    cases = [(foreign, [], "no SHA-256"), (foreign, ["--checksum"], ""), (data, [], "")]
+    for number, (source, options, words) in enumerate(cases):  # own shards bring their checksums
+        files = [str(path) for path in sorted(source.glob("*.h5"))]
+        out = tmp_path / f"index{number}"
         assert main(["index", *files, "--out", str(out), "--label", "label", *options]) == 0
         sign(out, load_signer(str(key)))
         if words:
