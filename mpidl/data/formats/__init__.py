@@ -18,6 +18,7 @@ from mpidl.data.formats.roles import (
     check_plan_applies,
     check_roles,
     find_field,
+    note_absent_drops,
     user_roles,
     with_field_names,
     with_user_plan,
@@ -205,6 +206,8 @@ def _open_inputs(
     with together(context, f"opening {where}"):
         source = keeping_first(source) if roles.in_place else source
         roles = with_field_names(roles, source)
+        if importer.FIXED_FIELDS and not (source.plan and source.plan.columns):
+            source = source.with_notes(note_absent_drops(roles, source.fields.__contains__, where))
         source = source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
         source = real_labels(source, roles.plan, where)
         in_table = issubclass(importer, TableImporter)

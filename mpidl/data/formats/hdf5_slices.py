@@ -28,6 +28,7 @@ from mpidl.comm.context import Context, together
 from mpidl.data.formats.hdf5_paths import COLUMN, ArrayMatch, Hdf5Files
 from mpidl.data.formats.hdf5_samples import SamplePer, list_hdf5_files
 from mpidl.data.formats.hdf5_survey import FieldSurvey, SurveyedField
+from mpidl.data.formats.roles import note_absent_drops
 from mpidl.data.formats.sample_list import SampleList, is_sample_list
 from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import Field, FieldMetadata, RaggedAxes
@@ -39,6 +40,7 @@ from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.hdf5_discovery import field_names
 from mpidl.data.sources.layout.dates import Times, read_step_times
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces, is_id_name
+from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import Roles, Source, name_files
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
@@ -148,7 +150,7 @@ class _SlicedFiles:
             self._samples,
             lambda start, stop: {name: column(name, start, stop) for name in metadata},
             metadata,
-            notes=self._list_notes(),
+            notes=(*self._list_notes(), *self._note_absent(names)),
             column=column,
             plan=ReadingPlan(arrays=plans, series=self._plan_series()),
             values=self._read_values,
@@ -174,6 +176,19 @@ class _SlicedFiles:
             ids += filter(is_id_name, table.names)
         ids += [name for name, array in plan.arrays.items() if array.kind == "id"]
         return tuple(name for name in ids if plan.array(name).kind != "drop")
+
+    def _note_absent(self, names: Mapping[str, str]) -> list[str]:
+        """Report dropped names that match no field, member, column or time coordinate."""
+        roles = self._survey.roles
+        known = {*names, *names.values()}
+        if table := self._survey.table:
+            known.update(table.names)
+        if roles.plan.series is not None:
+            known.update(CLOCKS, [self._main.sample_dimension])
+        for field in self._fields.values():
+            for member in field.all_members:
+                known.update([member, f"{field.given.strip('/')}/{member}"])
+        return note_absent_drops(roles, known.__contains__, "the selection of features and labels")
 
     def _list_notes(self) -> tuple[str, ...]:
         notes: list[str] = []

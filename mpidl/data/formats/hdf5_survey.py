@@ -59,6 +59,7 @@ class SurveyedField:
         shapes: Shape of a sample in each of `matches`.
         dtype: The dtype after unpacking.
         unwritten: Results of `UnwrittenRows.describe`.
+        all_members: The members of a compound dataset, including the omitted ones.
     """
 
     given: str
@@ -70,6 +71,7 @@ class SurveyedField:
     plan: ArrayPlan
     metadata: FieldMetadata
     unwritten: list[str]
+    all_members: tuple[str, ...] = ()
 
     @property
     def sample_dimension(self) -> str:
@@ -111,6 +113,7 @@ class FieldSurvey:
             with reading(self.files.paths[first.file]):
                 path = arrays.suffix.removesuffix(member).strip("/")
                 stored = self._describe_values(dataset, path, member, given)
+                all_members = dataset.dtype.names or ()
                 plan, axis = self._find_axes(name, given, dataset, first, along)
                 grid = read_hdf5_grid(dataset, self.files.paths[first.file])
             joined = JoinedGrid(
@@ -139,7 +142,7 @@ class FieldSurvey:
         unwritten = [text for part in parts for text in part[1]]
         dtype = "O" if stored.dtype == "text" else stored.dtype
         field = SurveyedField(
-            given, arrays.matches, rows, shapes, dtype, stored, plan, known, unwritten
+            given, arrays.matches, rows, shapes, dtype, stored, plan, known, unwritten, all_members
         )
         with together(self.context, activity):
             if stored.is_numeric and dataset.ndim:

@@ -62,6 +62,7 @@ class ImagesImporter(Importer):
 
     INPUT = "a folder that has a folder of images for each class, or TIFF stacks (needs Pillow)"
     SEVERAL_FILES = True
+    FIXED_FIELDS = True
 
     Options = FolderOptions
 

@@ -39,6 +39,7 @@ class IdxImporter(Importer):
     INPUT = "IDX files (the MNIST format), gzipped or not: the images, then the labels"
     SUFFIXES = (".idx", ".idx.gz", "-ubyte", "-ubyte.gz")
     SEVERAL_FILES = True
+    FIXED_FIELDS = True
 
     @classmethod
     def accepts(cls, path: Path) -> bool:

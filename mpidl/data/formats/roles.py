@@ -242,7 +242,7 @@ def check_plan_applies(source: Source, specified: ReadingPlan, where: str) -> So
 def note_absent_drops(roles: Roles, has_array: Callable[[str], object], where: str) -> list[str]:
     """Return a note for each `--read NAME=drop` that names no array of the input `where`.
 
-    Each importer calls this, because its source no longer has the arrays that it has dropped.
+    Most importers call this themselves, because their sources lack the dropped arrays.
     """
     if roles.known:  # new files may lack what was dropped in training
         return []

@@ -246,6 +246,7 @@ class TextImporter(Importer):
     SUFFIXES = (".txt",)
     SEVERAL_FILES = True
     COLLECTIVE = True
+    FIXED_FIELDS = True
 
     class Options(Section, frozen=True):
         """How to tokenize text and cut it into samples.

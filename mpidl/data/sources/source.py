@@ -437,6 +437,8 @@ class Importer(ABC):
         SEVERAL_FILES: Whether the importer accepts more than one path.
         COLLECTIVE: Whether `open` is collective and takes the context as its last argument.
         HEEDS_ROLES: Whether `open` assigns the requested roles itself, as table importers do.
+        FIXED_FIELDS: Whether `open` also returns the fields that the user has dropped. If not, it
+            must report dropped names that match nothing.
         Options: The format's options; each becomes a command-line option.
     """
 
@@ -445,6 +447,7 @@ class Importer(ABC):
     SEVERAL_FILES: ClassVar[bool] = False
     COLLECTIVE: ClassVar[bool] = False
     HEEDS_ROLES: ClassVar[bool] = False
+    FIXED_FIELDS: ClassVar[bool] = False
     Options: ClassVar[type[Section]] = NoOptions
 
     @classmethod

@@ -1,5 +1,7 @@
 """`--read NAME=drop` either removes an array, or gets a note."""
 
+import struct
+import tarfile
 from pathlib import Path
 
 import numpy as np
@@ -60,6 +62,38 @@ def test_only_a_misspelled_name_gets_a_note(run, source):
     text = run(f"shard {source} --read extra=drop --read typo=drop --out data")
     assert text.count("no effect") == text.count("typo=drop") == 1
     assert set(load_manifest("data").fields) == {"x", "y"}
+
+
+@pytest.mark.parametrize("source", ["a.idx", "a.txt --window 4", "images", "a.tar"])
+def test_a_format_with_fixed_fields_reports_the_name(run, source):
+    Path("a.idx").write_bytes(struct.pack(">3I", 0x802, 4, 2) + bytes(range(8)))
+    Path("a.txt").write_text("a few windows of text")
+    with tarfile.open("a.tar", "w") as archive:
+        for label in "01":
+            Path("images", label).mkdir(parents=True)
+            pytest.importorskip("PIL.Image").new("L", (4, 4)).save(f"images/{label}/a.png")
+            archive.add(f"images/{label}/a.png", f"{label}.png")
+            Path("label").write_text(label)
+            archive.add("label", f"{label}.cls")
+    text = run(f"shard {source} --read typo=drop --out data")
+    assert text.count("no effect") == text.count("typo=drop") == 1
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--feature */x --read extra=drop",
+        "--feature */x --read */x/extra=drop",
+        "list.csv --feature {run}/x --read extra=drop --read run=drop",
+    ],
+)
+def test_only_a_misspelled_member_gets_a_note(run, options):
+    records = np.rec.fromarrays(X.T, names="a,b,extra")
+    write_arrays("a.h5", {"first/x": records, "second/x": records})
+    Path("list.csv").write_text("run,y\nfirst,0.5\nsecond,1.5\n")
+    text = run(f"shard a.h5 {options} --read typo=drop --out data")
+    assert text.count("no effect") == text.count("typo=drop") == 1
+    assert load_manifest("data").fields["x"].shape[-1] == 2
 
 
 def test_a_leaking_column_of_an_array_cannot_be_dropped_by_name(run):
