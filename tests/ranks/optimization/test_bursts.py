@@ -2,6 +2,7 @@
 
 import json
 from contextlib import closing
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -10,12 +11,13 @@ torch = pytest.importorskip("torch")
 
 from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import MpidlError  # noqa: E402
+from mpidl.nn.torch.loss import TorchLoss  # noqa: E402
 from mpidl.sync.asynchronous.hogwild import Hogwild  # noqa: E402
 from mpidl.train.observers.events import Observer  # noqa: E402
 from mpidl.train.observers.metrics import MetricsObserver  # noqa: E402
 from mpidl.train.step import bursts  # noqa: E402
 from mpidl.train.trainer import Trainer  # noqa: E402
-from tests.ranks.optimization import tables  # noqa: E402
+from tests.ranks.optimization import runs, tables  # noqa: E402
 from tests.ranks.optimization.runs import SAMPLES, History, Job  # noqa: E402
 
 pytestmark = [
@@ -103,6 +105,26 @@ def test_bursts_equal_single_steps(context, shared_path, one_worker, monkeypatch
     assert lean.parts.step.optimizer.count == single.parts.step.optimizer.count
     assert warnings == 2 * expected
     assert ("backward()" in str(warnings)) == (variant == "stray" and context.is_root)
+
+
+@pytest.mark.ci
+def test_scalar_labels_take_one_backward_pass(context, shared_path, one_worker, monkeypatch):
+    monkeypatch.setattr(runs, "Y", runs.Y[:, 0])
+    single = Run(context, shared_path, "0.11", **VARIANTS["mean"])
+    extend = TorchLoss.extend_graph
+    with mock.patch.object(TorchLoss, "extend_graph", autospec=True, side_effect=extend) as spy:
+        lean = Run(context, shared_path, "0.12", **VARIANTS["mean"])
+    assert spy.call_count >= lean.lean >= 8 * context.is_root
+    values = [run.parts.model.parameters.values for run in (lean, single)]
+    np.testing.assert_allclose(*values, atol=2e-6)
+
+
+def test_bursts_need_no_kernel_for_rows(context, shared_path, one_worker, monkeypatch):
+    monkeypatch.setattr("mpidl.nn.torch.lean._find_row_kernel", lambda ops: None)
+    single, lean = (Run(context, shared_path, defaults) for defaults in ("0.11", "0.12"))
+    assert lean.lean >= 8 or not context.is_root
+    values = [run.parts.model.parameters.values for run in (lean, single)]
+    np.testing.assert_allclose(*values, atol=2e-6)
 
 
 @pytest.mark.ci
