@@ -24,8 +24,14 @@ END_SAMPLES = 4  # of these, at each end of a dataset
 _FOLDER = re.compile(r"\A[^\n]*/(?=[^\s/]+\Z)")
 
 
-def sample_leaves(value: Any, path: str, dropped: Collection[str]) -> Iterator[tuple[str, Any]]:
-    """Yield the values of a nested sample with their field names, such as "targets.energy"."""
+def sample_leaves(
+    value: Any, path: str, dropped: Collection[str], skipped: set[str] | None = None
+) -> Iterator[tuple[str, Any]]:
+    """Yield the values of a nested sample with their field names, such as "targets.energy".
+
+    Args:
+        skipped: Receives the names in `dropped` that the sample has.
+    """
     members = sample_members(value, is_sample=not path)
     if members is None:
         yield path or "x", value
@@ -33,8 +39,11 @@ def sample_leaves(value: Any, path: str, dropped: Collection[str]) -> Iterator[t
     for key, member in members.items():
         name = f"{path}.{key}" if path else str(key)
         name = name.replace("/", ".")
-        if name not in dropped and member is not None:
-            yield from sample_leaves(member, name, dropped)
+        if name in dropped:
+            if skipped is not None:
+                skipped.add(name)
+        elif member is not None:
+            yield from sample_leaves(member, name, dropped, skipped)
 
 
 def sample_members(value: Any, *, is_sample: bool) -> Mapping[Any, Any] | None:

@@ -27,6 +27,7 @@ class _DatasetSamples:
 
     def __init__(self, dataset: CustomDataset, dropped: Collection[str], epoch: int = 0) -> None:
         self._dataset, self._dropped, self._epoch = dataset, dropped, epoch
+        self.skipped: set[str] = set()  # the dropped names that occur in the first sample
 
     def __len__(self) -> int:
         return len(self._dataset)
@@ -43,7 +44,8 @@ class _DatasetSamples:
     def _fields(self, index: int) -> Iterator[tuple[str, str, NDArray[Any]]]:
         (sample,) = self._dataset.read([index], epoch=self._epoch)
         names: set[str] = set()
-        for name, value in sample_leaves(sample, "", self._dropped):
+        skipped = self.skipped if index == 0 else None
+        for name, value in sample_leaves(sample, "", self._dropped, skipped):
             try:
                 if name in names:
                     raise ValueError("another field has the same name")
@@ -100,26 +102,20 @@ def open_python_dataset(
         if len(set(lengths)) > 1:
             what = f"has between {min(lengths)} and {max(lengths)} samples, depending on the rank"
             raise DataError(what, file=name, remedy="return the whole dataset on every rank")
-    source = source_of_samples(_DatasetSamples(dataset, dropped), name, context)
+    samples = _DatasetSamples(dataset, dropped)
+    source = source_of_samples(samples, name, context)
     with together(context, f"opening {name}"):
         roles = Roles(tuple(features), tuple(label), plan=plan)
         source = without_missing(with_named_roles(source, roles, name), plan)
         source = real_labels(source, plan, name)
-        notes = _note_random(dataset, dropped) + _note_absent(dataset, roles, dropped)
+        notes = _note_random(dataset, dropped)
+        first = f"the first sample of {dataset.name}"
+        notes += note_absent_drops(roles, samples.skipped.__contains__, first)
         if channels or plan.axes or any(array.axes for array in plan.arrays.values()):
             source = channels_last(source, channels or "last", name, plan)
         else:
             notes += _note_layout(source)
     return replace(source, notes=(*source.notes, *notes), missing=missing)
-
-
-def _note_absent(dataset: CustomDataset, roles: Roles, dropped: set[str]) -> list[str]:
-    def has_field(name: str) -> bool:
-        (sample,) = dataset.read([0], epoch=0)
-        leaves = sample_leaves(sample, "", dropped - {name})
-        return any(f"{leaf}.".startswith(f"{name}.") for leaf, _ in leaves)
-
-    return note_absent_drops(roles, has_field, f"the first sample of {dataset.name}")
 
 
 def _note_random(dataset: CustomDataset, dropped: Collection[str]) -> list[str]:

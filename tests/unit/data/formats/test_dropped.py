@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.data import Reader
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.modeling.history.leaks import list_leaks
 from tests.support.data.planned import make_runner, write_arrays
@@ -94,6 +95,38 @@ def test_only_a_misspelled_member_gets_a_note(run, options):
     text = run(f"shard a.h5 {options} --read typo=drop --out data")
     assert text.count("no effect") == text.count("typo=drop") == 1
     assert load_manifest("data").fields["x"].shape[-1] == 2
+
+
+COUNTING = """
+import dataclasses
+
+@dataclasses.dataclass
+class Unset:
+    cache: object = dataclasses.field(init=False)
+
+class Plain:
+    reads = 0
+    extras = {}
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return {"x": [self.reads], **self.extras}
+
+class Extended(Plain):
+    extras = {"unset": Unset(), "empty": {}, "none": None}
+"""
+
+
+def test_the_check_reads_no_further_sample_and_no_dropped_value(run):
+    Path("rows.py").write_text(COUNTING)
+    run("shard rows.py:Plain --out plain")
+    drops = "--read unset=drop --read empty=drop --read none=drop"
+    assert "no effect" not in run(f"shard rows.py:Extended {drops} --out extended")
+    with Reader("plain") as plain, Reader("extended") as extended:
+        np.testing.assert_equal(extended.read([(0, 4)]), plain.read([(0, 4)]))
 
 
 def test_a_leaking_column_of_an_array_cannot_be_dropped_by_name(run):
