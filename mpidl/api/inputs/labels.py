@@ -119,6 +119,9 @@ def typed(names: Sequence[str], kind: str) -> NDArray[Any]:
     if kind == "bool":
         return np.array([name == "True" for name in names])
     if kind == "int" and any(not -(2**63) <= int(name) < 2**63 for name in names):
+        labels = list(map(int, names))
+        if all(0 <= label < 2**64 for label in labels):
+            return np.array(labels, np.uint64)
         kind = "float"  # as the labels were
     return np.array(names).astype({"int": np.int64, "float": np.float64}.get(kind, np.str_))
 

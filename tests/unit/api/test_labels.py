@@ -29,6 +29,7 @@ def alone() -> Context:
         ([0.0, 1.0, 1.0], [0, 1, 1]),
         ([[1], [0], [1]], [1, 0, 1]),
         ([1e19, 2e20, 2e20], [0, 1, 1]),
+        (np.array([1, 2, 2], "u8") + np.uint64(2**63), [0, 1, 1]),
     ],
 )
 def test_classes_are_numbered_and_come_back(given: Any, codes: list[int], alone: Context) -> None:
