@@ -52,3 +52,11 @@ def test_only_a_mode_that_matters_is_reported():
     pretrained = type("Bert", (Tuned,), {"__module__": "transformers.bert"})().eval()
     assert not describe(nn.Sequential(pretrained))
     assert describe(nn.Sequential(pretrained.requires_grad_(False)))
+
+
+def test_attributes_may_hide_the_methods_of_a_submodule():
+    from mpidl.nn.torch.tracking.effects import describe_lost_eval_mode as describe
+
+    block = Tuned().eval()
+    block.modules = block.parameters = list(block.backbone)
+    assert "'0'" in describe(nn.Sequential(block))

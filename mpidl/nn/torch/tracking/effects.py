@@ -163,10 +163,11 @@ def _find_eval_parts(module: Module, path: str) -> Iterator[str]:
         for name, child in module.named_children():
             yield from _find_eval_parts(child, f"{path}.{name}" if path else name)
         return
-    is_trained = any(parameter.requires_grad for parameter in module.parameters())
+    # An attribute, such as a list `self.modules`, may hide the methods of a submodule.
+    is_trained = any(parameter.requires_grad for parameter in Module.parameters(module))
     if is_trained and type(module).__module__.startswith("transformers."):
         return  # `from_pretrained` has set this mode
-    if any(map(_depends_on_mode, module.modules())):
+    if any(map(_depends_on_mode, Module.modules(module))):
         yield path
 
 
