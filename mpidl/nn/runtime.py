@@ -223,6 +223,7 @@ class Runtime:
     _key: MaskKey = field(default=(_UNSET, _UNSET, _UNSET), init=False)
     _has_new_pass: bool = False  # whether a training pass has followed the latest update
     _repeats: tuple[MaskKey | None, int] = None, 0  # of the latest backward passes: key and count
+    _has_replicas: bool = False  # whether other ranks train copies of the model
 
     @property
     def key(self) -> MaskKey:

@@ -431,6 +431,12 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction, path: str = ""
     for name, part in module.named_modules(prefix=path):
         _register(part, reduction)
         vars(part)[COPY_MARK] = name
+    warn_of_scripted_norms(module)
+
+
+def warn_of_scripted_norms(module: torch.nn.Module) -> None:
+    """Warn of each batch norm that cannot be synchronized, because TorchScript runs it."""
+    for _, part in module.named_modules():
         if part.training and "aten::batch_norm" in _script_of(part):
             warn_once(
                 f"the batch norm in the TorchScript module {part.original_name} cannot be "

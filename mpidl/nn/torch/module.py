@@ -31,6 +31,7 @@ from mpidl.nn.torch.batch_norm import (
     release_batch_norm,
     synchronize_batch_norm,
     synchronized_pass,
+    warn_of_scripted_norms,
 )
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
@@ -587,6 +588,8 @@ class TorchModule(Layer, PythonState):
         """Set training or evaluation mode, and synchronize batch norm over ranks in training."""
         if self._mode != train or self.module.training != train:
             self._set_mode(train)
+        if train and not self.has_trained and self._synchronized and self.runtime._has_replicas:
+            warn_of_scripted_norms(self.module)  # they do not set `needs_collective`
         self.has_trained |= train
         is_shared = train and self.needs_collective and self.runtime.reduce is not None
         if is_shared and not self._is_registered:  # not earlier: it splits compiled graphs

@@ -61,6 +61,7 @@ class SharedState:
         self.model = model
         self.context = context
         model.runtime.key = seed, 0, 0
+        model.runtime._has_replicas = context.size > 1
         several = context.size > 1 and (model.parameters.state.size > 0 or model.needs_collective)
         self.group = (
             free_with_run(share_within_run(Group(context.comm, name="statistics")))

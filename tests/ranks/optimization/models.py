@@ -179,3 +179,11 @@ class Normalized(Net):
 
     def forward(self, x):
         return super().forward(self.norm(x[:, None])[:, 0])
+
+
+class Scripted(Net):
+    """Its only batch norm is in a TorchScript module."""
+
+    def __init__(self):
+        super().__init__()
+        self.body[1] = torch.jit.script(nn.BatchNorm1d(7))

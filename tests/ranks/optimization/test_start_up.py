@@ -132,3 +132,13 @@ def test_resume_repeats_a_failed_evaluation(context, shared_path, sync):
     assert_same_bits(resumed.train(resume=True), unbroken.train("unbroken"))
     assert len(failing.history.steps) == 2 * STEPS and not resumed.history.steps
     assert resumed.history.evaluations == unbroken.history.evaluations[1:]
+
+
+@pytest.mark.ci
+@pytest.mark.environments("host")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_module_whose_only_batch_norm_is_scripted_warns(context, shared_path, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("mpidl.nn.torch.batch_norm.warn_once", warnings.append)
+    Job(context, shared_path, "Scripted", train={"micro_batches": 1}).train(steps=1)
+    assert ("TorchScript" in str(warnings)) == (context.size > 1)
