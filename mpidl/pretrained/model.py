@@ -310,7 +310,8 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
             outputs = self.run_model(inputs)
         if self.head is not None:
             return {"embedding": self.head(outputs, inputs.get("attention_mask"))}
-        return _classify(outputs.logits.float(), self.class_names, self.model.config.problem_type)
+        logits = outputs.logits.float()
+        return _classify(logits, self.class_names, is_multilabel=self.is_multilabel)
 
     def _score(self, inputs: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         labels = inputs.pop("labels")
@@ -328,10 +329,10 @@ def score_tokens(logits: Any, labels: Any) -> dict[str, Any]:
     return {"nll": torch.stack(losses), "tokens": (labels[:, 1:] != IGNORED).sum(1)}
 
 
-def _classify(logits: Any, names: Sequence[str], problem: str | None) -> dict[str, Any]:
+def _classify(logits: Any, names: Sequence[str], *, is_multilabel: bool) -> dict[str, Any]:
     if not names:
         return {"value": logits.squeeze(1)}
-    if problem == "multi_label_classification":
+    if is_multilabel:
         return {"probability": logits.sigmoid()}
     labels = logits.argmax(1)
     classes = [names[label] for label in labels.tolist()]
