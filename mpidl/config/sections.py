@@ -272,10 +272,11 @@ class TrainConfig(Section, frozen=True):
         micro_batches: Gradient accumulation: the global batch is split into this many
             micro-batches, counted over all ranks. If it is set, no pass has more than global_batch
             / micro_batches samples (rounded up), on any number of ranks. With allreduce and a power
-            of two, results are bitwise identical for all rank counts that divide it. If it is not
-            set, a new run uses 1 with defaults = "0.12" (except in fine-tuning), on GPUs, and for
-            models with batch norm or with state that the forward pass changes, unless it uses
-            pipeline parallelism or differential privacy; a resumed run keeps its value.
+            of two, results are bitwise identical for all rank counts that divide it, under the
+            conditions in docs/reference/reproducibility.md. If it is not set, a new run uses 1 with
+            defaults = "0.12" (except in fine-tuning), on GPUs, and for models with batch norm or
+            with state that the forward pass changes, unless it uses pipeline parallelism or
+            differential privacy; a resumed run keeps its value.
         precision: Mixed precision (AMP): dtype of activations and matmuls. Parameters and gradients
             stay float32. On CPUs, "bfloat16" casts only matmul operands. "float16" requires a GPU
             and uses loss scaling. "float64" is double precision, also for parameters and

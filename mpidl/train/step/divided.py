@@ -293,8 +293,8 @@ def _forwarded(name: str, doc: str) -> Any:
 class DividedStep(TrainingStep):
     """Run training steps on this rank's part of a model-parallel model.
 
-    Micro-batch gradients are summed in the same order as in `TrainingStep`, so a pipeline gives
-    bitwise the same result as one rank with the same number of micro-batches.
+    Micro-batch gradients are summed in the same order as in `TrainingStep`, so a pipeline can give
+    bitwise the same result as one rank (docs/reference/reproducibility.md has the conditions).
 
     Args:
         model: This rank's part of the model.
