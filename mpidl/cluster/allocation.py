@@ -55,6 +55,11 @@ UNEXPLAINED_END = (
     "the job is being ended, and the batch system does not say why. Unless you have canceled it, "
     "submit it again, or run: mpidl jobs {job} --continue"
 )
+NOT_STARTED = "srun has not started the ranks"
+NO_REPORT = (
+    "the launcher has exited with status 0, but no rank has reported its start. Check this log "
+    "for errors of the launcher, and submit the job again if the script has not run"
+)
 CAUSE_DESCRIPTOR = 3
 _LOST_STATUSES = (14, 16, 17, LOST)  # the first three: MPI has lost a rank on another node
 _BAD_ARGUMENTS = 2
@@ -411,6 +416,11 @@ class SubmittedJob:
     def _have_ranks_started(self) -> bool:
         return any(self._notes.read(kind) is not None for kind in ("leader", "ending"))
 
+    def _is_script_unreported(self) -> bool:
+        """Return whether the ranks of a script should have left a note, but have not."""
+        is_expected = bool(self._options.run) and self._notes.read("request") is not None
+        return is_expected and not self._have_ranks_started() and self._notes.read("end") is None
+
     def _run_launcher(self, command: list[str], history: AttemptHistory) -> int:
         self._printed = 0
         with tempfile.TemporaryFile("a+b") as output:
@@ -517,7 +527,14 @@ class SubmittedJob:
             # The notes of a batch script of 0.6.0 may be in a read-only home directory.
             needs_note = self._options.probes and self._notes.read("attempts") is not None
             has_result = not needs_note or self._notes.read("end") is not None
-        if not status and has_result:
+        # srun exits with status 0 if a node fails to launch the tasks. The ranks behind a wrapper
+        # may only be unable to write the notes.
+        is_unreported = not status and self._is_script_unreported()
+        is_plain_srun = self._options.launcher == "srun" and not self._options.wrapper
+        is_unstarted = is_unreported and is_plain_srun
+        if not status and has_result and not is_unstarted:
+            if is_unreported:
+                logger.warning(NO_REPORT)
             return AttemptResult("finished")
         status = reported or status or LOST
         is_lost = status in _LOST_STATUSES or (128 < status <= 128 + signal.NSIG and not reported)
@@ -551,6 +568,8 @@ class SubmittedJob:
             )
         if clock.is_silent and not self._have_ranks_started():  # srun needs the controller
             return AttemptResult("evicted", status, "the batch system does not answer")
+        if is_unstarted:  # a requeue would repeat the step's id, and collide with its leftovers
+            return AttemptResult("killed", status, NOT_STARTED)
         if is_lost:
             return AttemptResult("killed", status, f"a rank was lost (exit status {status})")
         node = self._notes.read("hardware") or ""
@@ -575,6 +594,7 @@ class SubmittedJob:
             is_out_of_time=self._clock.has_notice,
             can_resume=has_progressed
             or work.can_resume
+            or result.cause == NOT_STARTED
             or (result.is_outage and self._could_resume),
             can_fall_back=result.outcome == "exception"
             and not has_progressed

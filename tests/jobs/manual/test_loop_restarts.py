@@ -11,7 +11,12 @@ from mpidl.errors import LOST
 from tests.jobs.helpers import finish, start
 from tests.jobs.manual.pages import checks, find_block
 from tests.paths import ROOT
-from tests.support.cluster.slurm import local_slurm, pass_time_limit, reach_time_limit, wait
+from tests.support.cluster.slurm import (
+    local_slurm,
+    pass_time_limit,
+    reach_time_limit,
+    wait,
+)
 from tests.support.strategies.fine_tuning import FineTuning, read_arrays
 
 pytestmark = pytest.mark.slow
@@ -55,6 +60,22 @@ def test_a_loop_that_has_stopped_early_stays_stopped(terminal, loop):
     terminal.save("tune.py", loop)
     output = terminal.run("mpirun -n 2 python tune.py")
     assert output.startswith("lowest error 0.0") and output in terminal.run("python tune.py")
+
+
+@pytest.mark.slurm
+def test_a_failed_launch_is_repeated(terminal, tmp_path_factory):
+    (terminal.folder / "once.py").write_text("open('starts', 'a').write('x')")
+    with local_slurm(tmp_path_factory.mktemp("slurm"), port=27947) as conf:
+        terminal.env["SLURM_CONF"] = str(conf)
+        if "pmix" not in terminal.run("srun --mpi=list"):
+            pytest.skip("this SLURM has no PMIx")
+        # The PMIx plugin fails if its folder for step 1 of job 1 exists.
+        for spool in conf.parent.glob("spool-*"):
+            (spool / "spmix_appdir_0_1.1").mkdir()
+        terminal.run("mpidl submit once.py --ranks-per-node 2 --time 10")
+        ended = wait(terminal.env, 1, terminal.folder)
+    assert "srun has not started the ranks" in Path(ended["StdOut"]).read_text()
+    assert ended["JobState"] == "COMPLETED" and (terminal.folder / "starts").read_text() == "xx"
 
 
 @pytest.mark.slurm

@@ -77,3 +77,29 @@ def test_the_newest_checkpoint_stays_aside_only_if_that_helps(helps, tmp_path):
     assert SubmittedJob(options(code), deque()).run() == (1 - helps, "")
     assert len((tmp_path / "starts").read_text()) == 3 and len(list(tmp_path.glob("step-*"))) == 2
     assert (newest in list_checkpoints(tmp_path)) != helps
+
+
+def run_script(code, **more):
+    job = options(code, run="run", **{"rank_command": "launch"} | more)
+    return SubmittedJob(job, deque()).run()
+
+
+@pytest.mark.parametrize("probes", [[], ["true", "true"]])
+def test_a_script_that_srun_has_not_started_is_tried_again(probes, tmp_path):
+    assert run_script("echo >>starts", probes=probes) == (76, "")
+    assert len((tmp_path / "starts").read_text()) == MAX_IDLE
+
+
+@pytest.mark.parametrize(
+    ("code", "more"),
+    [
+        (": >job.leader", {}),  # the script ends with os._exit
+        (": >job.end", {}),
+        ("rm job.request", {}),  # as if the notes could not be written
+        (":", {"rank_command": ""}),
+        (":", {"wrapper": "container"}),
+    ],
+)
+def test_a_script_that_may_have_run_is_not_repeated(code, more, capsys):
+    assert run_script(code, **more) == (0, "")
+    assert ("no rank has reported" in capsys.readouterr().err) == ("wrapper" in more)
