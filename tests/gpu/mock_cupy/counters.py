@@ -61,13 +61,18 @@ class Counters:
 counters = Counters()
 
 
+def is_in_mpidl(frame):
+    """Decide by the module, because the folder of a checkout is usually named "mpidl" too."""
+    return frame.f_globals.get("__name__", "").startswith("mpidl.")
+
+
 def waited(how: str) -> None:
     """Note that the host waits for the device here."""
     frame = sys._getframe(1)
     while frame.f_back is not None and "/tests/gpu/mock_cupy/" in frame.f_code.co_filename:
         frame = frame.f_back
     place = frame
-    while place is not None and "/mpidl/" not in place.f_code.co_filename:
+    while place is not None and not is_in_mpidl(place):
         place = place.f_back  # type: ignore[assignment]
     place = place or frame
     name = place.f_code.co_filename

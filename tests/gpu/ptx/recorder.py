@@ -15,6 +15,7 @@ from functools import partial
 import numpy as np
 
 from tests.gpu.mock_cupy import cublaslt
+from tests.gpu.mock_cupy.counters import is_in_mpidl
 from tests.gpu.ptx import install, libraries, runtime
 
 MAP_NORESERVE = 0x4000
@@ -251,7 +252,7 @@ def _find_caller():
     frame = sys._getframe(2)
     while frame:
         name = frame.f_code.co_filename
-        if "/mpidl/" in name and not name.endswith(("launch.py", "ops.py", "basic.py", "plan.py")):
+        if is_in_mpidl(frame) and not name.endswith(("launch.py", "ops.py", "basic.py", "plan.py")):
             return f"{name.rpartition('/mpidl/')[2]}:{frame.f_lineno}"
         frame = frame.f_back
     return ""
