@@ -421,6 +421,10 @@ class SubmittedJob:
         is_expected = bool(self._options.run) and self._notes.read("request") is not None
         return is_expected and not self._have_ranks_started() and self._notes.read("end") is None
 
+    def _can_write_notes(self) -> bool:
+        """Write a note again, since a full disk would also have prevented the ranks' notes."""
+        return self._notes.write("request", self._notes.read("request") or "") is None
+
     def _run_launcher(self, command: list[str], history: AttemptHistory) -> int:
         self._printed = 0
         with tempfile.TemporaryFile("a+b") as output:
@@ -531,7 +535,7 @@ class SubmittedJob:
         # may only be unable to write the notes.
         is_unreported = not status and self._is_script_unreported()
         is_plain_srun = self._options.launcher == "srun" and not self._options.wrapper
-        is_unstarted = is_unreported and is_plain_srun
+        is_unstarted = is_unreported and is_plain_srun and self._can_write_notes()
         if not status and has_result and not is_unstarted:
             if is_unreported:
                 logger.warning(NO_REPORT)

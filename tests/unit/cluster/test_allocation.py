@@ -103,3 +103,11 @@ def test_a_script_that_srun_has_not_started_is_tried_again(probes, tmp_path):
 def test_a_script_that_may_have_run_is_not_repeated(code, more, capsys):
     assert run_script(code, **more) == (0, "")
     assert ("no rank has reported" in capsys.readouterr().err) == ("wrapper" in more)
+
+
+def test_a_script_is_not_repeated_if_the_disk_has_filled_up(tmp_path, monkeypatch, capsys):
+    write = JobNotes.write
+    is_full = (tmp_path / "full").exists
+    monkeypatch.setattr(JobNotes, "write", lambda *args: OSError() if is_full() else write(*args))
+    assert run_script(": >full") == (0, "")
+    assert "no rank has reported" in capsys.readouterr().err
