@@ -437,7 +437,7 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction, path: str = ""
 def warn_of_scripted_norms(module: torch.nn.Module) -> None:
     """Warn of each batch norm that cannot be synchronized, because TorchScript runs it."""
     for _, part in module.named_modules():
-        if part.training and "aten::batch_norm" in _script_of(part):
+        if _has_scripted_statistics(part):
             warn_once(
                 f"the batch norm in the TorchScript module {part.original_name} cannot be "
                 "synchronized and uses the statistics of each rank; train the unscripted module"
@@ -513,10 +513,15 @@ def _register(caller: Any, reduction: NormReduction) -> None:
     _registered[id(caller)] = reduction
 
 
-def _script_of(module: Any) -> str:
-    """Return the graph of a TorchScript module's `forward`, or '' for any other module."""
-    is_scripted = isinstance(module, torch.jit.ScriptModule)
-    return str(getattr(module, "inlined_graph", "")) if is_scripted else ""
+def _has_scripted_statistics(module: torch.nn.Module) -> bool:
+    """Return whether a TorchScript module's `forward` may normalize with batch statistics."""
+    # A frozen module has no mode, and a container has no graph.
+    if not (isinstance(module, torch.jit.ScriptModule) and getattr(module, "training", False)):
+        return False
+    graph = getattr(module, "inlined_graph", None)
+    norms = [] if graph is None else graph.findAllNodes("aten::batch_norm")
+    # The sixth input is `training`, which is a constant in a traced module.
+    return any(norm.inputsAt(5).toIValue() is not False for norm in norms)
 
 
 @cache

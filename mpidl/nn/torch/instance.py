@@ -348,6 +348,7 @@ def _structure(module: Any, lazy: set[str]) -> dict[str, Any]:
         shape = None if name in lazy or is_lazy(parameter) else parameter.shape
         structure[f"the parameter {name!r}"] = shape, first_names.setdefault(id(parameter), name)
     for path, layer in named_layers(module).items():
-        for key in private.buffer_table(layer):  # its shape may have changed
+        # Shapes may have changed. The table of a TorchScript module is not iterable.
+        for key in private.buffer_table(layer).keys():
             structure[f"the buffer {f'{path}.{key}'.lstrip('.')!r}"] = True
     return structure

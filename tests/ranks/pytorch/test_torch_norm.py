@@ -243,6 +243,17 @@ def test_scripted_batch_norm_gets_a_warning(reduction, capfd):
     assert "TorchScript" in capfd.readouterr().err
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_fixed_statistics_in_torchscript_get_no_warning(reduction, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("mpidl.nn.torch.batch_norm.warn_once", warnings.append)
+    traced = torch.jit.trace(nn.BatchNorm1d(3).eval(), torch.ones(2, 3))
+    frozen = torch.jit.freeze(traced)
+    container = torch.jit.script(nn.ModuleList([nn.ReLU()]))
+    synchronize_batch_norm(nn.ModuleList([traced.train(), frozen, container]), reduction)
+    assert not warnings
+
+
 def test_functional_calls_are_recorded():
     norm, x = nn.BatchNorm1d(3), torch.randn(4, 3)
     with BatchNormCalls() as calls:

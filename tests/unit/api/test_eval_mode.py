@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.errors import ConfigError
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -60,3 +61,17 @@ def test_attributes_may_hide_the_methods_of_a_submodule():
     block = Tuned().eval()
     block.modules = block.parameters = list(block.backbone)
     assert "'0'" in describe(nn.Sequential(block))
+
+
+class Traced(Tuned):
+    def __init__(self):
+        super().__init__()
+        self.backbone = torch.jit.trace(self.backbone, torch.ones(2, 3))
+
+
+@pytest.mark.ci
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_an_instance_with_a_traced_backbone_gets_a_remedy(tmp_path):
+    x = np.random.default_rng(0).normal(size=(20, 3))
+    with pytest.raises(ConfigError, match=r"(?s)not a plain constant.*pass the class"):
+        mpidl.fit(x, x[:, 0], model=Traced(), output=tmp_path / "run")
