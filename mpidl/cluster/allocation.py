@@ -521,22 +521,24 @@ class SubmittedJob:
         with suppress(subprocess.TimeoutExpired):
             subprocess.run(["bash", "-c", code, functions], timeout=10, check=False)
 
+    def _has_result(self) -> bool:
+        """Confirm the exit status 0, which Open MPI 5 may also return when a node is lost."""
+        if not self._options.run:
+            return self._printed > 0 and not self._options.service
+        # The notes of a batch script of 0.6.0 may be in a read-only home directory.
+        needs_note = self._options.probes and self._notes.read("attempts") is not None
+        return not needs_note or self._notes.read("end") is not None
+
     def _classify(self, status: int) -> AttemptResult:
         """Return the outcome of an attempt whose launcher has exited with `status`."""
         clock = self._clock
         reported, error = self._notes.read_ending()
-        # Open MPI 5 may exit with status 0 when a node is lost, so a result is required too.
-        has_result = self._printed > 0 and not self._options.service
-        if self._options.run:
-            # The notes of a batch script of 0.6.0 may be in a read-only home directory.
-            needs_note = self._options.probes and self._notes.read("attempts") is not None
-            has_result = not needs_note or self._notes.read("end") is not None
-        # srun exits with status 0 if a node fails to launch the tasks. The ranks behind a wrapper
-        # may only be unable to write the notes.
+        # srun exits with status 0 if a node fails to launch the tasks. With a wrapper, the ranks
+        # may merely be unable to write the notes.
         is_unreported = not status and self._is_script_unreported()
         is_plain_srun = self._options.launcher == "srun" and not self._options.wrapper
         is_unstarted = is_unreported and is_plain_srun and self._can_write_notes()
-        if not status and has_result and not is_unstarted:
+        if not status and self._has_result() and not is_unstarted:
             if is_unreported:
                 logger.warning(NO_REPORT)
             return AttemptResult("finished")

@@ -206,9 +206,7 @@ def _open_inputs(
     with together(context, f"opening {where}"):
         source = keeping_first(source) if roles.in_place else source
         roles = with_field_names(roles, source)
-        if importer.FIXED_FIELDS and not (source.plan and source.plan.columns):
-            source = source.with_notes(note_absent_drops(roles, source.fields.__contains__, where))
-        source = source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
+        source = _with_roles(source, importer, roles, where)
         source = real_labels(source, roles.plan, where)
         in_table = issubclass(importer, TableImporter)
         notes = *source.notes, *doubtful_words(source.class_names or (), in_table=in_table)
@@ -376,6 +374,13 @@ def _open_files(
 
 def _format_name(importer: type[Importer]) -> str:
     return next(name for name, known in IMPORTERS.items() if known is importer)
+
+
+def _with_roles(source: Source, importer: type[Importer], roles: Roles, where: str) -> Source:
+    """Assign roles and report unmatched dropped names, unless the importer has done so."""
+    if importer.FIXED_FIELDS and not (source.plan and source.plan.columns):
+        source = source.with_notes(note_absent_drops(roles, source.fields.__contains__, where))
+    return source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
 
 
 def _open_or_merge(
