@@ -290,6 +290,7 @@ MEMORY = {  # substring of the activity -> remedy for running out of memory
     **dict.fromkeys(("predicting", "prediction", "generating", "for inference"), _SMALLER_PASSES),
     **dict.fromkeys(("mpidl predict", "mpidl generate", "mpidl evaluate"), _SMALLER_PASSES),
     **dict.fromkeys(("the model", "constructing the module"), _SMALLER_MODEL),
+    "trying the module": f"{_SMALLER_MODEL}; if the samples are large, raise train.micro_batches",
     "the optimizer": "shard its state with sync.strategy = 'zero', or choose a smaller model",
     "mpidl train": MessageText(
         FEWER_SAMPLES, "; if the model takes most of the memory, set sync.strategy = 'zero'"
