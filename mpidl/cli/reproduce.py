@@ -1,8 +1,8 @@
 """Retrain a model from its provenance bundle and compare the parameters bit for bit.
 
 Run it under mpirun with any rank count that gives bitwise identical results (see
-docs/reference/strategies.md). Changes in code, data and environment are reported first. The exit
-status is 1 if any parameter differs.
+docs/reference/reproducibility.md). Changes in code, data and environment are reported first. The
+exit status is 1 if any parameter differs.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ class ReproduceCommand(Command, frozen=True):
             )
             for text in changes:
                 logger.status(f"differs: {text}")
+            if context.is_root:
+                _warn_of_rounding(provenance.jobs[-1].ranks, context.size, trainer.config)
         trainer.prepare(overwrite=self.overwrite)
         result = trainer.run()
         trainer.close()
@@ -134,6 +136,16 @@ def _changes(provenance: Provenance, now: Any) -> list[str]:
     jobs = provenance.jobs
     several = [f"the run had {len(jobs)} different jobs"] if len(jobs) > 1 else []
     return several + jobs[-1].differences(now)
+
+
+def _warn_of_rounding(recorded_ranks: int, ranks: int, config: Config) -> None:
+    """Warn before the training if this job may split a batch differently than the recorded one."""
+    count = config.train.micro_batches
+    if ranks != recorded_ranks and (count % ranks or count % recorded_ranks):
+        logger.warning(
+            f"with train.micro_batches = {count}, the bits can depend on the number of ranks; "
+            f"for equal bits, run this command with mpirun -n {recorded_ranks}"
+        )
 
 
 def _print(wrong: list[str], count: int, changes: list[str]) -> None:

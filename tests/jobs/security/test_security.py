@@ -163,6 +163,7 @@ def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert again.status == 0, again.err
     assert again.result["equal"] and again.result["differ"] == []
     assert "ranks: 1, now 4" in again.result["changes"]
+    assert "for equal bits" not in again.out + again.err
     shutil.copytree(run_folder / "train", run_folder / "other")
     manifest = run_folder / "other" / "manifest.json"
     manifest.write_text(manifest.read_text() + "\n")
@@ -177,6 +178,21 @@ def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None
     bundle.write_bytes(content)
     assert main([*common, str(run_folder / "forged")]) == 1
     assert not (run_folder / "forged").exists()
+
+
+@pytest.mark.slow
+def test_reproduce_names_the_ranks_of_a_run_with_one_pass(run_folder):
+    write_key(run_folder / "ada.pem", new_ec())
+    settings = ["--set", "train.max_steps=10", "--set", "train.micro_batches=1"]
+    assert mpidl(2, "train", str(run_folder / "run.toml"), *settings).status == 0
+    assert main(["bundle", str(run_folder / "run"), "--identity", str(run_folder / "ada.pem")]) == 0
+    bundle = str(run_folder / "run" / "provenance.json")
+    common = ["reproduce", bundle, "--json", "--trusted", str(run_folder / "ada.pub"), "--output"]
+    fewer = mpidl(1, *common, str(run_folder / "fewer"))
+    assert not fewer.result["equal"]
+    assert "for equal bits, run this command with mpirun -n 2" in fewer.err
+    same = mpidl(2, *common, str(run_folder / "same"))
+    assert same.result["equal"] and "for equal bits" not in same.err
 
 
 @pytest.mark.slow
