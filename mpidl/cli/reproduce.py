@@ -7,6 +7,7 @@ exit status is 1 if any parameter differs.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -59,7 +60,9 @@ class ReproduceCommand(Command, frozen=True):
             for text in changes:
                 logger.status(f"differs: {text}")
             if context.is_root:
-                _warn_of_rounding(provenance.jobs[-1].ranks, context.size, trainer.config)
+                recorded = {job.ranks for job in provenance.jobs}
+                on_host = trainer.parts.strategy.run.host_memory
+                _warn_of_rounding(recorded, context.size, trainer.config, on_host=on_host)
         trainer.prepare(overwrite=self.overwrite)
         result = trainer.run()
         trainer.close()
@@ -138,14 +141,31 @@ def _changes(provenance: Provenance, now: Any) -> list[str]:
     return several + jobs[-1].differences(now)
 
 
-def _warn_of_rounding(recorded_ranks: int, ranks: int, config: Config) -> None:
-    """Warn before the training if this job may split a batch differently than the recorded one."""
-    count = config.train.micro_batches
-    if ranks != recorded_ranks and (count % ranks or count % recorded_ranks):
-        logger.warning(
-            f"with train.micro_batches = {count}, the bits can depend on the number of ranks; "
-            f"for equal bits, run this command with mpirun -n {recorded_ranks}"
-        )
+def _warn_of_rounding(recorded: set[int], ranks: int, config: Config, *, on_host: bool) -> None:
+    """Warn before the training if the rank counts of the run and of this job can change bits."""
+    counts = recorded | {ranks}
+    if len(counts) == 1 or _sums_in_one_order(counts, config, on_host=on_host):
+        return
+    if len(recorded) == 1:
+        advice = f"for equal bits, run this command with mpirun -n {min(recorded)}"
+    else:
+        advice = "the run was resumed on another number, so one job may not reproduce it"
+    logger.warning(
+        "with this run's settings, the bits can depend on the number of ranks "
+        f"(docs/reference/reproducibility.md); {advice}"
+    )
+
+
+def _sums_in_one_order(counts: set[int], config: Config, *, on_host: bool) -> bool:
+    """Return whether the gradients are summed in the same order on all these rank counts."""
+    sync = config.sync
+    if sync.strategy != "allreduce" or not sync.chosen.sums_gradients(sync.options):
+        return False
+    run = config.run_info(host_memory=on_host)
+    # The sums of micro-batches within a rank must follow the same tree as those between ranks.
+    sizes = {count // run.parts for count in counts} | {run.micro_batches}
+    is_tree = all(replace(run, ranks=size).exact for size in sizes)
+    return is_tree and sync.options.algorithm == "auto"
 
 
 def _print(wrong: list[str], count: int, changes: list[str]) -> None:

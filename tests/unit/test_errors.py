@@ -32,6 +32,7 @@ def test_a_pickled_error_is_whole() -> None:
 def test_foreign_errors_name_the_activity() -> None:
     assert re.search("ValueError: odd.*testing", wrap(ValueError("odd"), "testing").what)
     assert "global_batch" in wrap(MemoryError(), "testing").remedy
+    assert "smaller model" in wrap(MemoryError(), "trying the module").remedy
 
 
 FIELDS = {"setting": "data.train", "file": "a.csv", "column": "age", "option": "--label"}
