@@ -7,7 +7,6 @@ exit status is 1 if any parameter differs.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -60,9 +59,7 @@ class ReproduceCommand(Command, frozen=True):
             for text in changes:
                 logger.status(f"differs: {text}")
             if context.is_root:
-                recorded = {job.ranks for job in provenance.jobs}
-                on_host = trainer.parts.strategy.run.host_memory
-                _warn_of_rounding(recorded, context.size, trainer.config, on_host=on_host)
+                _note_rank_counts(provenance, context.size)
         trainer.prepare(overwrite=self.overwrite)
         result = trainer.run()
         trainer.close()
@@ -141,31 +138,14 @@ def _changes(provenance: Provenance, now: Any) -> list[str]:
     return several + jobs[-1].differences(now)
 
 
-def _warn_of_rounding(recorded: set[int], ranks: int, config: Config, *, on_host: bool) -> None:
-    """Warn before the training if the rank counts of the run and of this job can change bits."""
-    counts = recorded | {ranks}
-    if len(counts) == 1 or _sums_in_one_order(counts, config, on_host=on_host):
-        return
-    if len(recorded) == 1:
-        advice = f"for equal bits, run this command with mpirun -n {min(recorded)}"
-    else:
-        advice = "the run was resumed on another number, so one job may not reproduce it"
-    logger.warning(
-        "with this run's settings, the bits can depend on the number of ranks "
-        f"(docs/reference/reproducibility.md); {advice}"
-    )
-
-
-def _sums_in_one_order(counts: set[int], config: Config, *, on_host: bool) -> bool:
-    """Return whether the gradients are summed in the same order on all these rank counts."""
-    sync = config.sync
-    if sync.strategy != "allreduce" or not sync.chosen.sums_gradients(sync.options):
-        return False
-    run = config.run_info(host_memory=on_host)
-    # The sums of micro-batches within a rank must follow the same tree as those between ranks.
-    sizes = {count // run.parts for count in counts} | {run.micro_batches}
-    is_tree = all(replace(run, ranks=size).exact for size in sizes)
-    return is_tree and sync.options.algorithm == "auto"
+def _note_rank_counts(provenance: Provenance, ranks: int) -> None:
+    """Name the run's rank counts before the training, unless all are the same as this job's."""
+    recorded = sorted({job.ranks for job in provenance.jobs})
+    if recorded != [ranks]:
+        logger.notice(
+            f"the run used {' and '.join(map(str, recorded))} rank(s), and this job has {ranks}; "
+            "the bits are then equal only under the conditions in docs/reference/reproducibility.md"
+        )
 
 
 def _print(wrong: list[str], count: int, changes: list[str]) -> None:

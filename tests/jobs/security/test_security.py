@@ -163,7 +163,7 @@ def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert again.status == 0, again.err
     assert again.result["equal"] and again.result["differ"] == []
     assert "ranks: 1, now 4" in again.result["changes"]
-    assert "for equal bits" not in again.out + again.err
+    assert "the run used 1 and 2 rank(s), and this job has 4" in again.err
     shutil.copytree(run_folder / "train", run_folder / "other")
     manifest = run_folder / "other" / "manifest.json"
     manifest.write_text(manifest.read_text() + "\n")
@@ -190,9 +190,9 @@ def test_reproduce_names_the_ranks_of_a_run_with_one_pass(run_folder):
     common = ["reproduce", bundle, "--json", "--trusted", str(run_folder / "ada.pub"), "--output"]
     fewer = mpidl(1, *common, str(run_folder / "fewer"))
     assert not fewer.result["equal"]
-    assert "for equal bits, run this command with mpirun -n 2" in fewer.err
+    assert "the run used 2 rank(s), and this job has 1" in fewer.err
     same = mpidl(2, *common, str(run_folder / "same"))
-    assert same.result["equal"] and "for equal bits" not in same.err
+    assert same.result["equal"] and "the run used" not in same.err
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.cli.provenance import describe_checkpoint, open_bundle, seal
+from mpidl.cli.reproduce import _note_rank_counts
 from mpidl.comm.context import init
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.security.signing.envelope import IN_TOTO
@@ -73,6 +74,15 @@ def test_what_is_in_a_bundle(tmp_path: Path) -> None:
     statement = json.loads(msgspec.json.encode(found))
     assert statement["_type"] == "https://in-toto.io/Statement/v1"
     assert statement["predicateType"] == "https://slsa.dev/provenance/v1"
+
+
+@pytest.mark.core
+def test_reproduce_names_the_rank_counts_of_all_jobs(tmp_path, capsys):
+    _note_rank_counts(describe_checkpoint(save(tmp_path / "whole", ORIGIN)), 2)
+    assert not capsys.readouterr().err
+    resumed = save(tmp_path / "resumed", msgspec.structs.replace(ORIGIN, ranks=3), ORIGIN)
+    _note_rank_counts(describe_checkpoint(resumed), 2)
+    assert "the run used 2 and 3 rank(s), and this job has 2" in capsys.readouterr().err
 
 
 def test_a_checkpoint_without_an_origin(tmp_path: Path) -> None:
