@@ -552,12 +552,14 @@ class ColumnStream:
     Attributes:
         offsets: Position of each row in the stream, and the length of the stream.
         are_open: Whether a newline is added after each row.
+        first_columns: The names of all columns in the first row.
     """
 
     table: StoredTable
     name: str
     offsets: NDArray[np.int64]
     are_open: NDArray[np.bool_]
+    first_columns: tuple[str, ...]
 
     @classmethod
     def open(
@@ -571,6 +573,7 @@ class ColumnStream:
         where = name_files(paths)
         with together(context, f"opening {where}"):
             table = _peek(paths[:1])
+            first_columns = tuple(table.names)
             strings = [column.name for column in table.schema if _is_string(column.type)]
             planned = [name for name in strings if plan.column(name).kind == "text"] or strings
             name = text or (planned[0] if len(planned) == 1 else TEXT_COLUMN)
@@ -585,7 +588,8 @@ class ColumnStream:
                 table = StreamedTable(files, context, [name])
         table.share = (0, 1) if context is None else (context.rank, context.size)
         lengths, are_open = _measure_texts(table, name, where, context)
-        return cls(table, name, np.concatenate([[0], np.cumsum(lengths + are_open)]), are_open)
+        offsets = np.concatenate([[0], np.cumsum(lengths + are_open)])
+        return cls(table, name, offsets, are_open, first_columns)
 
     def __len__(self) -> int:
         return int(self.offsets[-1])

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, together
+from mpidl.data.formats.roles import note_absent_drops
 from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.schema.field import MAX_CLASSES, Arrays, Reference
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
@@ -290,7 +291,11 @@ class TextImporter(Importer):
 
             stream = huggingface.ColumnStream.open(paths, options.text, context, roles.plan)
             plan = ReadingPlan({stream.name: ColumnPlan("text", "feature", why="it is the corpus")})
-            notes = (f"only column {stream.name!r} is read, with a newline after each row",)
+            names = {*stream.first_columns, "tokens", "bytes"}
+            notes = (
+                f"only column {stream.name!r} is read, with a newline after each row",
+                *note_absent_drops(roles, names.__contains__, f"the first row of {where}"),
+            )
         if tokenizer is None:
             source = _windows(len(stream), stream.read, None, window, vocabulary, where)
             return replace(source, notes=(*notes, *source.notes), plan=plan)

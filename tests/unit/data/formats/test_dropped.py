@@ -1,5 +1,6 @@
 """`--read NAME=drop` either removes an array, or gets a note."""
 
+import json
 import struct
 import tarfile
 from pathlib import Path
@@ -77,6 +78,17 @@ def test_a_format_with_fixed_fields_reports_the_name(run, source):
             Path("label").write_text(label)
             archive.add("label", f"{label}.cls")
     text = run(f"shard {source} --read typo=drop --out data")
+    assert text.count("no effect") == text.count("typo=drop") == 1
+
+
+@pytest.mark.parametrize("source", ["a.parquet", "a.jsonl"])
+def test_a_corpus_in_a_column_reports_only_a_misspelled_name(run, source):
+    row = {"text": "a few windows of text", "year": 1999}
+    table = pytest.importorskip("pyarrow").Table.from_pylist([row])
+    pytest.importorskip("pyarrow.parquet").write_table(table, "a.parquet")
+    Path("a.jsonl").write_text(json.dumps(row))
+    drops = "--read year=drop --read typo=drop"
+    text = run(f"shard {source} --format text --window 4 {drops} --out data")
     assert text.count("no effect") == text.count("typo=drop") == 1
 
 
