@@ -63,6 +63,21 @@ def test_attributes_may_hide_the_methods_of_a_submodule():
     assert "'0'" in describe(nn.Sequential(block))
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("layer", [nn.Dropout(), nn.Dropout(0.0), nn.BatchNorm1d(3), nn.Tanh()])
+@pytest.mark.parametrize("conversion", ["script", "trace", "freeze"])
+def test_torchscript_is_reported_if_training_changes_its_output(layer, conversion):
+    from mpidl.nn.torch.tracking.effects import describe_lost_eval_mode as describe
+
+    x = torch.arange(60.0).reshape(20, 3)
+    block = nn.Sequential(layer).eval()
+    block = torch.jit.trace(block, x) if conversion == "trace" else torch.jit.script(block)
+    net = nn.Sequential(torch.jit.freeze(block) if conversion == "freeze" else block)
+    warning = describe(net)
+    before = net(x)
+    assert bool(warning) != torch.equal(net.train()(x), before)
+
+
 class Traced(Tuned):
     def __init__(self):
         super().__init__()

@@ -176,9 +176,15 @@ def _overrides_train(module: Module) -> bool:
 
 
 def _depends_on_mode(layer: Module) -> bool:
-    rate = vars(layer).get("p" if "Dropout" in type(layer).__name__ else "dropout")
+    class_name = type(layer).__name__
+    attributes = vars(layer)
+    if isinstance(layer, torch.jit.ScriptModule):  # its attributes are stored in C++
+        class_name = layer.original_name
+        names = "p", "dropout", "track_running_stats"
+        attributes = {name: getattr(layer, name, None) for name in names}
+    rate = attributes.get("p" if "Dropout" in class_name else "dropout")
     has_dropout = isinstance(rate, float) and rate > 0
-    has_statistics = vars(layer).get("track_running_stats") is True
+    has_statistics = attributes.get("track_running_stats") is True
     return (has_dropout or has_statistics) and not _overrides_train(layer)
 
 
