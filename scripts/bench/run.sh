@@ -6,7 +6,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 export OMP_NUM_THREADS=1
 for variable in ${MPI_ENV:-}; do export "${variable?}"; done
-wanted=" $* " printed=runs/bench missing=()
+wanted=" $* " started=" " printed=runs/bench missing=()
 rm -rf "$printed"
 mkdir -p "$printed"
 
@@ -17,6 +17,7 @@ is_quiet() { python scripts/bench/busy.py; }
 bench() {  # bench NAME SECONDS COMMAND...: run it if it is wanted, for so many seconds at most
     wants "$1" || return 0
     local problem=
+    started+="$1 "
     printf '\n=== %s\n' "$1"
     is_quiet || problem="the machine was busy"
     timeout "$2" "${@:3}" | tee "$printed/new" || problem="it has failed"
@@ -31,6 +32,7 @@ bench() {  # bench NAME SECONDS COMMAND...: run it if it is wanted, for so many 
 
 extra() {  # extra NAME SECONDS COMMAND...: a benchmark that has no table in the manual
     [[ $wanted == *" $1 "* ]] || return 0
+    started+="$1 "
     printf '\n=== %s\n' "$1"
     timeout "$2" "${@:3}" || missing+=("$1: it has failed")
 }
@@ -50,7 +52,7 @@ bench train-step 3600 bash -c 'steps mlp cnn resnet18 gpt'
 bench kernels-train 3600 python scripts/bench/kernels/architectures.py train
 bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench surrogates 600 python scripts/bench/kernels/surrogates.py
-bench sparse 900 mpirun -n 2 python scripts/bench/collectives/sparse.py
+bench sparse 1800 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 900 python scripts/bench/data/shards.py
 bench first-epoch 300 python scripts/bench/overhead/first_epoch.py
@@ -112,6 +114,10 @@ extra libraries 7200 mpirun -n 2 python scripts/bench/libraries.py
 extra converted 3600 python scripts/bench/serving/converted.py
 extra quantize 1800 python scripts/bench/serving/quantize.py runs/fashion-cnn # after `make train`
 extra predict 600 mpirun -n 2 python scripts/bench/serving/predict.py
+for name in "$@"; do
+    [[ $started == *" $name "* ]] ||
+        missing+=("$name: it is unknown, or needs HOROVOD_ENV or 'scripts/setup.sh cluster' as root")
+done
 python scripts/bench/page.py "$printed"
 python scripts/bench/plots.py
 if [ "${#missing[@]}" != 0 ]; then

@@ -2,8 +2,9 @@
 
     mpirun -n 2 python scripts/bench/collectives/sparse.py
 
-Prints the mean milliseconds per step of 1,024 ratings with plain SGD, as the median of the rounds.
-The PyTorch loops slice tensors in memory, whereas mpidl also runs its loader and metrics.
+Prints the mean milliseconds per step of 1,024 ratings with plain SGD, as the median of the rounds,
+and the median and range of the rounds' speedups. The PyTorch loops slice tensors in memory, whereas
+mpidl also runs its loader and metrics.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import mpidl
 BATCH = 1024
 WIDTH = 32
 RATE = 0.01
-STRATEGIES = ("allreduce", "hogwild", "parameter_server")
+PEERS = {"allreduce": "DDP", "hogwild": "Hogwild!", "parameter_server": "DDP"}  # by strategy
 TIMES: list[float] = []
 
 
@@ -82,11 +83,26 @@ def train_mpidl(strategy: str, net: Factors, pairs: Tensor, ratings: Tensor) -> 
     )
 
 
+def print_table(sizes: list[int], seconds: dict[tuple[int, str], list[float]]) -> None:
+    """Print each strategy beside its peer; `seconds` has the rounds of each size and contender."""
+    print("| rows | strategy | PyTorch's method | PyTorch, ms | mpidl, ms | speedup (range) |")
+    for rows in sizes:
+        for strategy, peer in PEERS.items():
+            peer_ms = 1e3 * np.array(seconds[rows, peer])
+            mpidl_ms = 1e3 * np.array(seconds[rows, strategy])
+            speedups = peer_ms / mpidl_ms
+            print(
+                f"| {rows:,} | `{strategy}` | {peer} | {np.median(peer_ms):.2f} "
+                f"| {np.median(mpidl_ms):.2f} | {np.median(speedups):.2f} "
+                f"({speedups.min():.2f} to {speedups.max():.2f}) |"
+            )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, nargs="+", default=[20_000, 2_000_000])
     parser.add_argument("--steps", type=int, default=800)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     args = parser.parse_args()
     world = mpidl.init()
     seconds = defaultdict(list)
@@ -95,9 +111,9 @@ def main() -> None:
         store = f"file://{folder}/store"
         dist.init_process_group("gloo", store, rank=world.rank, world_size=world.size)
         contenders: dict[str, Callable[[Factors, Tensor, Tensor], None]] = {
-            "PyTorch DDP": partial(train_pytorch, ""),
-            "PyTorch Hogwild!": partial(train_pytorch, f"{folder}/table"),
-            **{f"`{name}`": partial(train_mpidl, name) for name in STRATEGIES},
+            "DDP": partial(train_pytorch, ""),
+            "Hogwild!": partial(train_pytorch, f"{folder}/table"),
+            **{name: partial(train_mpidl, name) for name in PEERS},
         }
         for rows in args.rows * args.rounds:
             torch.manual_seed(0)
@@ -110,10 +126,7 @@ def main() -> None:
         dist.destroy_process_group()
         world.barrier()
     if world.is_root:
-        print(f"| rows | {' | '.join(contenders)} |")
-        for rows in args.rows:
-            medians = [np.median(seconds[rows, name]) for name in contenders]
-            print(f"| {rows:,} | {' | '.join(f'{1e3 * each:.2f}' for each in medians)} |")
+        print_table(args.rows, seconds)
 
 
 if __name__ == "__main__":

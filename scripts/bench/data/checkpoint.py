@@ -55,7 +55,7 @@ def median_seconds(
 
 # --- write ---
 def bench_write(context: Context, folder: Path, mib: int, rounds: int) -> Figures:
-    """MiB/s of each contender."""
+    """Return the MiB/s of each contender, and mpidl's speedups."""
     values = np.random.default_rng(0).normal(size=mib * MIB // 4).astype(np.float32)
     meta = ckpt.Meta(ckpt.VERSION, 1, 0, 1, {}, {}, {}, {}, None)
 
@@ -86,7 +86,8 @@ def bench_write(context: Context, folder: Path, mib: int, rounds: int) -> Figure
         contenders["torch.save"] = torch_save
     found = median_seconds(context, rounds, contenders)
     speeds: Figures = {f"{name} MiB/s": mib / seconds for name, seconds in found.items()}
-    return speeds | {"mpidl / dd": found["dd"] / found["mpidl"]}
+    peers = [name for name in found if name != "mpidl"]
+    return speeds | {f"speedup over {name}": found[name] / found["mpidl"] for name in peers}
 
 
 # --- a training run ---

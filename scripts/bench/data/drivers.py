@@ -57,7 +57,7 @@ def compare(folder: Path, size: int, batch: int, window: int) -> str:
         times = [[time_epoch(loader, epoch) for loader in loaders] for epoch in range(1 + ROUNDS)]
     medians = np.median(times[1:], axis=0)
     cells = (
-        f"{samples * size / wall / 1e9:.1f} ({cpu / medians[0, 1]:.1f})" for wall, cpu in medians
+        f"{samples * size / wall / 1e9:.1f} ({medians[0, 1] / cpu:.2f})" for wall, cpu in medians
     )
     return f"| samples of {size:,} B | {' | '.join(cells)} |"
 
@@ -68,4 +68,4 @@ if __name__ == "__main__":
     lines = [compare(scratch / "data", *job) for job in JOBS]
     if context.is_root:
         shutil.rmtree(scratch)
-        print(f"| GB/s (CPU time relative to posix) | {' | '.join(DRIVERS)} |", *lines, sep="\n")
+        print(f"| GB/s (speedup in CPU time) | {' | '.join(DRIVERS)} |", *lines, sep="\n")
