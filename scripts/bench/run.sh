@@ -116,7 +116,7 @@ extra quantize 1800 python scripts/bench/serving/quantize.py runs/fashion-cnn # 
 extra predict 600 mpirun -n 2 python scripts/bench/serving/predict.py
 for name in "$@"; do
     [[ $started == *" $name "* ]] ||
-        missing+=("$name: it is unknown, or needs HOROVOD_ENV or 'scripts/setup.sh cluster' as root")
+        missing+=("$name: it is unknown, or needs HOROVOD_ENV, or root and 'setup.sh cluster'")
 done
 python scripts/bench/page.py "$printed"
 python scripts/bench/plots.py
