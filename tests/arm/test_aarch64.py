@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.arm,
     pytest.mark.timeout(900),
     pytest.mark.needs("arm"),
-    pytest.mark.exhaustive,
+    pytest.mark.slow,
 ]
 DRAWS = [(0, 3, 1, 0), (1, 1, 1, 1), (17, 33, 3, 2), (70, 64, 5, 3)]  # three sizes and a seed
 

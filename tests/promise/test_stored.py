@@ -135,7 +135,7 @@ def test_a_resumed_run_keeps_its_order_seeds_and_micro_batches(
     assert result["loss"] == pytest.approx(expected["resume"][name], rel=1e-4)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [FIRST, SECOND, THIRD], indirect=True)
 def test_all_runs_continue_with_their_losses(expected, run_on_ranks):
     for name, loss in expected["evaluate"].items():

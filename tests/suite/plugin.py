@@ -107,14 +107,11 @@ class TierSelection:
 
     def choose_tiers(self, items):
         option = self.config.option
-        if option.all or set(re.findall(r"\w+", option.markexpr)) & set(TIERS):
+        names_tier = set(re.findall(r"\w+", option.markexpr)) & set(TIERS)
+        if option.all or names_tier or has_paths(self.config):
             return TIERS
-        if all("::" in path for path in self.config.args):
-            return TIERS
-        last = TIERS.index("slow" if has_paths(self.config) else "core")
-        # A selection that has only later tests, such as `-k name`, runs the earliest of them.
-        earliest = min((TIERS.index(item.stash[TIER]) for item in items), default=0)
-        return TIERS[: max(last, earliest) + 1]
+        # That is the core, unless a selection such as `-k name` has only later tests.
+        return [min((item.stash[TIER] for item in items), key=TIERS.index, default="core")]
 
     def make_command(self, tier):
         option = self.config.option

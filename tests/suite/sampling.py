@@ -1,13 +1,13 @@
-"""Draws a sample from the cases of the late tiers, and divides the tests into slices."""
+"""Draws a sample from the slow cases, and divides the tests into slices."""
 
 import zlib
 from collections import Counter, defaultdict
 
 from tests.suite.launches import get_original
-from tests.suite.tiers import LATE_TIERS, TIER
+from tests.suite.tiers import TIER
 
-SLICES = 20  # also in the Makefile, .ci/slices and the GitHub workflow
-CASES_PER_SLICE = 50  # of the late tiers of one file
+SLICES = 20  # also in the Makefile and the GitHub workflow
+CASES_PER_SLICE = 50  # slow cases of one file
 # The cases that a sample takes from each function. A job costs about ten times as much as a test on
 # ranks, so the number depends on the folder.
 SAMPLE_SIZES = {"jobs": 2, "gpu": 4, "unit": 16}
@@ -19,14 +19,14 @@ def hash_text(text):
 
 
 def draw_sample(items, number):
-    """Return all tests of the early tiers, and some cases of each function of the late tiers.
+    """Return all tests of the core and of CI, and some slow cases of each function.
 
     Consecutive numbers take the cases of a function in turn. The marker `covering` adds cases.
     """
     sample = set()
     functions = defaultdict(list)
     for item in items:
-        if item.stash[TIER] in LATE_TIERS:
+        if item.stash[TIER] == "slow":
             functions[item.nodeid.partition("[")[0]].append(item)
         else:
             sample.add(item)
@@ -64,7 +64,7 @@ def assign_slices(items):
     for item in items:
         file = item.nodeid.partition("::")[0]
         offset = 0
-        if item.stash[TIER] in LATE_TIERS:
+        if item.stash[TIER] == "slow":
             offset = counts[file] // CASES_PER_SLICE
             counts[file] += 1
         slices[item] = (hash_text(file) + offset) % SLICES

@@ -54,7 +54,7 @@ def test_the_scheduler_and_gpus_of_the_site_are_out_of_reach(tmp_path):
     assert output.split() == ["sbatch", "local"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("account")
 @pytest.mark.timeout(2400)
 def test_an_ordinary_account_trains_and_tests():

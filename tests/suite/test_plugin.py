@@ -1,11 +1,10 @@
 """Plain pytest selects by tier, starts ranks, and reports whatever failed or did not run."""
 
-import random
 import re
 import shlex
 import subprocess
 import sys
-from itertools import accumulate, chain, groupby, pairwise
+from itertools import chain
 
 import pytest
 
@@ -30,7 +29,7 @@ def test_plain(): pass
 @mark.core("a")
 @mark.ci("b*")
 @mark.slow
-@mark.parametrize("name", ["a", "b1", "c", param("d", marks=mark.exhaustive)])
+@mark.parametrize("name", ["a", "b1", "c", param("d", marks=mark.ci)])
 def test_cases(name): pass
 
 @mark.mpi
@@ -40,9 +39,8 @@ def test_cases(name): pass
 def test_sum(): pass
 """
 CORE = {"plain", "cases[a]", "sum"}
-CI = {"cases[b1]", "sum[ranks4]", "job"}
-SLOW = {"cases[c]", "sum[ranks2]"}
-EXHAUSTIVE = {"cases[d]", "sum[rocm]"}
+CI = {"cases[b1]", "cases[d]", "sum[ranks4]", "job"}
+SLOW = {"cases[c]", "sum[ranks2]", "sum[rocm]"}
 MATRICES = """
 from pytest import mark
 
@@ -116,11 +114,11 @@ def run(project, pytestconfig):
         ("", CORE),
         ("--lf", CORE),
         ("-m ci", CI),
-        ("-m 'slow or exhaustive'", SLOW | EXHAUSTIVE),
+        ("-m slow", SLOW),
         ("-m 'not mpi'", CORE - {"sum"}),
         ("-k test_job", {"job"}),
         ("tests", CORE | CI | SLOW),
-        ("--all", CORE | CI | SLOW | EXHAUSTIVE),
+        ("--all", CORE | CI | SLOW),
         ("tests/unit/test_a.py::test_sum[rocm]", {"sum[rocm]"}),
     ],
 )
@@ -160,24 +158,12 @@ def test_a_sample_has_every_function_and_feature_and_the_cases_in_turn(collect, 
     drawn = []
     for number in range(3):
         names = collect(f"--all --sample={number}")[0]
-        assert names >= CORE | CI | SLOW | EXHAUSTIVE | {f"stored[{n}]" for n in range(60)}
+        assert names >= CORE | CI | SLOW | {f"stored[{n}]" for n in range(60)}
         swept = [n for n in range(35) if f"sweep[{n}]" in names]
         assert len({n % 5 for n in swept}) == 5 and len({n % 7 for n in swept}) == 7
         assert len(swept) <= 8
         drawn += [n for n in range(6) if f"matrix[{n}]" in names]
     assert sorted(drawn) == list(range(6))
-
-
-@pytest.mark.parametrize(("knows_base", "most_commits"), [(True, 350), (False, 100)])
-def test_successive_runs_of_ci_skip_no_slice(knows_base, most_commits):
-    counts = accumulate(random.Random(0).choices(range(1, most_commits + 1), k=60), initial=3000)
-    lines = ["--slice=0 --sample=0"]
-    for before, after in pairwise(counts):
-        command = [ROOT / ".ci/slices", str(before if knows_base else after), str(after)]
-        lines += subprocess.check_output(command, text=True).splitlines() or ["nothing"]
-    turns = [line for line, _ in groupby(lines)]
-    assert len(turns) > SLICES
-    assert turns == [f"--slice={n % SLICES} --sample={n // SLICES}" for n in range(len(turns))]
 
 
 @pytest.mark.static

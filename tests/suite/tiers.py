@@ -9,13 +9,12 @@ import re
 
 import pytest
 
-from tests.suite.launches import HOST, LAUNCH, Repetition, get_original
+from tests.suite.launches import LAUNCH, Repetition, get_original
 
-TIERS = "core", "ci", "slow", "exhaustive"
-LATE_TIERS = TIERS[2:]
+TIERS = "core", "ci", "slow"
 CORE_FOLDERS = "tests/unit/", "tests/ranks/"
 TIER = pytest.StashKey[str]()
-LATER_FILE = re.compile(r"(?m)^pytestmark = (?:.|\n    )*mark\.(ci|slow|exhaustive)\b(?!\()")
+LATER_FILE = re.compile(r"(?m)^pytestmark = (?:.|\n    )*mark\.(ci|slow)\b(?!\()")
 
 
 def may_have_core_tests(path, root):
@@ -59,12 +58,7 @@ def find_tier(item):
     if not isinstance(item, Repetition):
         default = "core" if item.nodeid.startswith(CORE_FOLDERS) else "ci"
         return find_marked_tier(item, on=None) or default
-    launch = item.stash[LAUNCH]
-    if tier := find_marked_tier(item, on=str(launch)):
-        return tier
-    if launch.environment != HOST or find_tier(item.original) == "exhaustive":
-        return "exhaustive"
-    return "slow"
+    return find_marked_tier(item, on=str(item.stash[LAUNCH])) or "slow"
 
 
 def find_unused_patterns(cases):

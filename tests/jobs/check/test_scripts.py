@@ -69,7 +69,7 @@ def check(tmp_path, monkeypatch, capfd):
     return run
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_planted_fault_is_found_and_named(check, fault):
     command, name, term = FAULTS[fault]
@@ -79,7 +79,7 @@ def test_planted_fault_is_found_and_named(check, fault):
     assert term in explanation, explanation
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("script", CORRECT)
 def test_correct_script_has_no_finding(check, script):
     if script.startswith("with_") and not find_spec(script[5:]):
@@ -91,7 +91,7 @@ def test_correct_script_has_no_finding(check, script):
     assert {result["status"] for result in checks.values()} <= {"passed", "not checked"}, checks
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "grade", "term"),
     [
@@ -108,7 +108,7 @@ def test_fresh_random_numbers_are_graded_by_their_harm(check, command, grade, te
     assert term in checks["kill"]["cause"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("repairs", "grade", "terms"),
     [
@@ -123,14 +123,14 @@ def test_advice_repairs_a_loop_that_evaluates_and_saves_at_its_top(check, repair
     assert all(term in result["remedy"] for term in terms), result
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_finished_run_of_the_user_is_hidden_and_kept(check):
     subprocess.run([sys.executable, "one_process.py"], check=True)
     status, checks = check("--nproc-per-node", "1", "one_process.py")
     assert status == 0 and "8 steps" in checks["repeat"]["detail"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_unseeded_script_is_still_checked(check):
     script = Path("one_process.py")
     script.write_text(script.read_text().replace("torch.manual_seed(0)", ""))

@@ -131,8 +131,7 @@ def read_first_value(predictions, number, inner):
 
 
 @pytest.mark.ci("stead")
-@pytest.mark.slow("burgers", "react", "pcam", "radio", "atlas", "climate", "robo")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_layout_trains_in_place(name, tmp_path, monkeypatch):
     writer, pattern, options, task, inner = LAYOUTS[name]

@@ -131,8 +131,7 @@ def test_every_importer_is_covered():
 
 
 @pytest.mark.ci("csv")
-@pytest.mark.slow("csv:mixed", "netcdf", "text", "images")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("case", WRITERS)
 def test_shard(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
@@ -171,8 +170,7 @@ def test_index(case, options, run, tmp_path):
 
 
 @pytest.mark.ci("csv")
-@pytest.mark.slow("csv:mixed", "netcdf", "text", "images")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("case", WRITERS)
 def test_evaluate_and_predict(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)

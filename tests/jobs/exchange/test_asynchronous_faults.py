@@ -7,7 +7,7 @@ from tests.jobs.faults.scripts import SHORT_WATCHDOG
 from tests.jobs.helpers import has_line
 from tests.support.jobs.network import two_hosts  # noqa: F401
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.needs("cluster")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("cluster")]
 
 # The last rank, which is the server if there is one, signals itself as the second epoch starts.
 SCRIPT = f"""{SHORT_WATCHDOG}
@@ -40,7 +40,6 @@ def interrupt(hosts, folder, name, signal):
     return job
 
 
-@pytest.mark.slow("one_sided_server")
 @pytest.mark.parametrize("name", NAMES)
 def test_a_frozen_rank_is_reported_once(two_hosts, run_folder, name):
     job = interrupt(two_hosts, run_folder, name, "SIGSTOP")
@@ -48,7 +47,6 @@ def test_a_frozen_rank_is_reported_once(two_hosts, run_folder, name):
     assert job.err.count("has waited") == 1 and "not arrived" not in job.err, job.err
 
 
-@pytest.mark.slow("hogwild")
 @pytest.mark.parametrize("name", NAMES)
 def test_a_stop_signal_saves_a_checkpoint(two_hosts, run_folder, name):
     job = interrupt(two_hosts, run_folder, name, "SIGUSR1")

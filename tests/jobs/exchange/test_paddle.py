@@ -6,8 +6,7 @@ from tests.jobs.helpers import finish, require, start
 from tests.paths import ROOT
 
 
-@pytest.mark.slow("2")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_ranks_equal_one_process_or_get_an_error(ranks):

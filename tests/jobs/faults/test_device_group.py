@@ -43,15 +43,14 @@ def run_loop(folder, select, gpus):
     return finish(start(2, *EMULATED, str(folder / "loop.py"), EMULATED_DEVICES=str(gpus)))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_emulator_waits_for_autograd_at_exit(tmp_path):
     (tmp_path / "exit.py").write_text(STARVED_EXIT)
     ended = subprocess.run([*EMULATED, tmp_path / "exit.py"], capture_output=True, check=False)
     assert ended.returncode == 0, ended.stderr
 
 
-@pytest.mark.slow("default")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("select", "devices"),
     [("", (0, 1)), ("torch.cuda.set_device(2 - 2 * rank)", (2, 0))],
@@ -71,14 +70,13 @@ def test_more_ranks_than_gpus_share_them_with_a_warning(tmp_path):
     assert has_line(ended.err, "warning", "host memory")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_selecting_a_missing_gpu_ends_all_ranks(tmp_path):
     ended = run_loop(tmp_path, "hvd.init(); torch.cuda.set_device(rank)", gpus=1)
     assert ended.status != 0 and has_line(ended.err, "BackendError", "1 GPU"), ended.err
 
 
-@pytest.mark.slow("emulated")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["emulated", "gloo"])
 def test_the_group_is_rebuilt_without_a_lost_rank(run_folder, device):
     program, backend, library = (*EMULATED, "-m", "mpidl"), "torch", "RCCL"

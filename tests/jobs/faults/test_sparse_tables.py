@@ -12,7 +12,7 @@ from tests.paths import ROOT
 from tests.support.hosts import Hosts
 from tests.support.security.job_site import CHANNEL, job_site, keys  # noqa: F401
 
-pytestmark = [pytest.mark.needs("cluster"), pytest.mark.exhaustive]
+pytestmark = [pytest.mark.needs("cluster"), pytest.mark.slow]
 
 SERVER = "sync.strategy=parameter_server"
 STEPS = 10  # per epoch
@@ -74,7 +74,6 @@ def test_dead_server(command, tmp_path):
     assert mpidl(2, *command(SERVER), "--resume").result["steps"] == 4 * STEPS
 
 
-@pytest.mark.slow("parameter_server")
 @pytest.mark.parametrize("strategy", ["allreduce", "hogwild", "parameter_server"])
 def test_stop_signal(command, tmp_path, strategy):
     arguments = command(f"sync.strategy={strategy}", "train.epochs=10000")

@@ -32,7 +32,7 @@ def assert_explained(ended):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(*(f"{seed}-{nodes}" for seed in range(12, 100) for nodes in (1, 2)))
+@pytest.mark.slow(*(f"{seed}-{nodes}" for seed in range(12, 100) for nodes in (1, 2)))
 @pytest.mark.parametrize("nodes", [1, 2])
 @pytest.mark.parametrize("seed", range(100))
 class TestGeneratedPrograms:
@@ -44,7 +44,7 @@ class TestGeneratedPrograms:
         assert ended.status == 0 and "mpidl: warning" not in ended.err, ended.err
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes"), [(1, 1), (2, 2), (5, 2)])
 def test_a_rank_may_be_30_seconds_late(seed, nodes, run):
     ended = run(draw_program(seed, has_mistake=False, late_seconds=30), nodes)

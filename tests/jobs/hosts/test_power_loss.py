@@ -23,7 +23,7 @@ from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "1"))
-pytestmark = [pytest.mark.timeout(1200), pytest.mark.needs("cluster"), pytest.mark.exhaustive]
+pytestmark = [pytest.mark.timeout(1200), pytest.mark.needs("cluster"), pytest.mark.slow]
 PAUSE = """
 import time
 class Pause:

@@ -25,7 +25,7 @@ from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "1"))
-pytestmark = [pytest.mark.timeout(1500), pytest.mark.needs("cluster"), pytest.mark.exhaustive]
+pytestmark = [pytest.mark.timeout(1500), pytest.mark.needs("cluster"), pytest.mark.slow]
 ON_RANK_0 = ("limit in a save", "truncation")
 FAULTS = (
     *ON_RANK_0,

@@ -114,13 +114,13 @@ print(len(mpidl.load("saved").predict(data["x"])))
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_fit_and_save(hosts: Hosts) -> None:
     job = hosts.run(2, "python", "-c", FIT)
     assert job.status == 0 and job.out.split() == ["640", "640"], job.err
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_encrypted_messages_and_results(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     (hosts.folder / "site").mkdir()
     site = make_site(hosts.folder / "site", monkeypatch)
@@ -137,7 +137,7 @@ def test_encrypted_messages_and_results(hosts: Hosts, monkeypatch: pytest.Monkey
         np.testing.assert_array_equal(file["probability"], one["probability"])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_watched_folder_gets_files_from_another_host(hosts: Hosts) -> None:
     inbox = hosts.folder / "inbox"
     inbox.mkdir()
@@ -226,7 +226,7 @@ def test_launch(hosts: Hosts) -> None:
     assert job.status and has_line(job.err, "/tmp/nets.py", "node n2") and not job.out, job.err
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_launch_names_a_node_local_run_directory(hosts: Hosts) -> None:
     job = hosts.run(2, "mpidl", "launch", "--run-dir", "/tmp/launched", "loop.py")
     assert job.status and has_line(job.err, "/tmp/launched", "node n2", "local disk"), job.err

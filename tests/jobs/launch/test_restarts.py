@@ -12,7 +12,7 @@ from mpidl.cli.main import main
 pytestmark = [
     pytest.mark.usefixtures("warm_scripts"),
     pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
-    pytest.mark.exhaustive,
+    pytest.mark.slow,
 ]
 PROGRAMS = Path(__file__).parents[1] / "check" / "programs"
 CRASH = """
@@ -52,7 +52,6 @@ def run_python(folder, *words):
     return done.stderr
 
 
-@pytest.mark.slow("optimizer")
 @pytest.mark.parametrize(
     ("ranks", "program", "fault", "term"),
     [

@@ -14,7 +14,7 @@ from mpidl.observe.metrics import read_history
 from tests.jobs.helpers import LIMIT, Job, environment, has_line, require
 from tests.support.stragglers import report_with_slow_rank
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.usefixtures("warm_scripts")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_scripts")]
 
 SCRIPT = str(Path(__file__).with_name("plain_script.py"))
 LAUNCH = ("mpidl", "launch", "--run-dir", "run")
@@ -46,7 +46,6 @@ def verdict(job: int = -1) -> tuple[str, tuple[int, ...]]:
     return diagnosis.what, diagnosis.ranks
 
 
-@pytest.mark.slow
 def test_a_killed_script_restarts_to_the_bits_of_torchrun(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -69,7 +68,6 @@ def test_a_killed_script_restarts_to_the_bits_of_torchrun(
     assert "Interruptions" in Path("run/report.html").read_text()
 
 
-@pytest.mark.slow("raise")
 @pytest.mark.parametrize(
     ("fault", "status", "what", "terms"),
     [
@@ -151,7 +149,6 @@ os.write(1, f"result {os.environ['RANK']} {[p.tolist() for p in model.parameters
 """
 
 
-@pytest.mark.slow("horovod", "compiled")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_steps_of_libraries_are_counted(library: str) -> None:
     is_trainer = library in ("pytorch_lightning", "transformers")

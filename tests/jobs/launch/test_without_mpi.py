@@ -28,7 +28,7 @@ def test_state_resumes_under_torchrun(tmp_path):
     assert (tmp_path / "left/step-00000002.h5").is_file()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not find_spec("lightning"), reason="run make setup-peers")

@@ -146,8 +146,7 @@ def test_every_file_of_examples_is_listed():
     assert {path.parent.name if path.stem == "run" else path.stem for path in files} <= JOBS.keys()
 
 
-@pytest.mark.slow("net", "table")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", JOBS)
 def test_job_passes_on_1_2_and_3_ranks(terminal, monkeypatch, name):

@@ -37,7 +37,7 @@ def test_make_train_and_compare(terminal, train, shown, same, compare):
     assert "fashion-cnn" in report and "fashion-slow" in report
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("excerpt", SMALLEST)
 def test_example_runs(terminal, excerpt):
     """The tests below train for longer, and check what each example learns."""

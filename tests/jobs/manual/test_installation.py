@@ -19,7 +19,7 @@ assert h5py.File("ranks.h5")["ranks"][:].tolist() == [1, 2]
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="micromamba is not installed")
 @checks("docs/reference/installation.md", commands="micromamba create")

@@ -35,7 +35,7 @@ def test_the_program_and_the_configuration_train_the_same_model(terminal, comman
     assert accuracy(output) == final(output, "accuracy")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_it_reaches_85_percent_on_1_2_and_3_ranks(terminal):
     prepare(terminal, real=True)
     outputs = [terminal.run(f"mpirun -n {ranks} python {PROGRAM}") for ranks in (1, 2, 3)]

@@ -89,7 +89,7 @@ def test_sealed_files(terminal, commands, program):
         terminal.run(f"MPIDL_KEYS={terminal.base / name} mpidl unseal scans-sealed --check", status)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @checks(SIGNATURES, sign="mpidl verify data/train", bundle="runs/a-again", shown="differs: ranks")
 @checks(AUDIT, audit="mpidl audit show", trace="checkpoint.loaded")
 @checks(SIGNATURES, certificate="verify certificate")

@@ -103,7 +103,7 @@ def test_in_situ_lines(terminal, simulation, part):
     )
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @checks(PADDLE, program="import paddle")
 def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
     require("paddle")

@@ -54,7 +54,7 @@ def test_killed_job_is_explained_and_resumes(terminal, command, shown):
     assert last_step(terminal.folder / "runs/mine") == 60
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @checks(PAGE, plain="ulfm -n 4 mpidl train run.toml\n", faults="kill:0@", shown="lost rank 2")
 def test_fault_tolerance(terminal, plain, faults, shown):
     inputs.prepare_run(terminal, epochs=3, more='fault.mode = "shrink"')

@@ -49,7 +49,7 @@ def test_clients(terminal, serve, rest, grpc, load, query, client):
     assert (terminal.folder / "load.png").is_file()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.timeout(300)
 @checks(PAGE, commands="chat.jsonl", client="import OpenAI")

@@ -130,7 +130,7 @@ def test_spawned_workers_and_the_timeout_of_a_group(terminal, installed):
     assert "workers-finished" in output and has_line(output, "barrier", "0.5 s"), output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.timeout(900)
 def test_libraries_equal_gloo(terminal):

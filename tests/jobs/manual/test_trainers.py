@@ -53,7 +53,7 @@ def read_records(terminal):
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @checks(PAGE, script="class Regression", command="mpidl launch")
 def test_lightning_stops_and_resumes(terminal, script, command):
     terminal.env["CUDA_VISIBLE_DEVICES"] = ""
@@ -63,7 +63,7 @@ def test_lightning_stops_and_resumes(terminal, script, command):
     terminal.run(command)  # it would stop again if it began at step 0
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_hydra_and_accelerate_work_under_launch(terminal):
     terminal.save("train.py", HYDRA_AND_ACCELERATE)
     terminal.run("mpidl launch --nproc-per-node 2 train.py +lr=0.5")

@@ -45,7 +45,7 @@ def test_output_is_complete_and_ordered_after_three_kills():
     assert Path("computed").read_text().split().count("21") == 1
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_memory_does_not_grow_with_ten_times_the_input():
     peaks = []
     for count in (1_000, 10_000):

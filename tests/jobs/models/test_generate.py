@@ -114,7 +114,7 @@ def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
     assert job.status == 75, job.err
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 @pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium")
 def test_the_page_generates_text(run: str, tmp_path: Path) -> None:

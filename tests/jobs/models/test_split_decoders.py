@@ -12,7 +12,7 @@ from tests.support.serving.posting import post
 from tests.support.tiny_decoders import LENGTH, save_decoder
 from tests.support.tiny_models import draw_texts
 
-pytestmark = [pytest.mark.peer, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 GENERATE = "generate", "base", "--prompts=in.jsonl", "--max-tokens=6", "--batch-size=2"
 FAULTY = """
 import os, signal, sys
@@ -54,7 +54,6 @@ def test_two_pipelines_generate_and_score_as_one_rank():
     assert job.status == 1 and job.err.count("context length") == 1, job.err
 
 
-@pytest.mark.slow("pipeline=2")
 @pytest.mark.parametrize("sizes", ["pipeline=2", "tensor=2"])
 def test_a_server_generates_with_a_group(sizes):
     server = Serving(Path("base"), ranks=3, options=("--parallel", sizes, "--dtype=float32"))

@@ -73,7 +73,7 @@ def test_a_sample_of_faults(keys):
     disturb([2, 3], keys)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", [*range(10, 100, 10), *range(DIRECT, DIRECT + 90, 10)])
 def test_seeded_faults(first, keys):

@@ -44,7 +44,6 @@ def check_results(folder, output):
     assert not [*(folder / "account").rglob("*.pem")]
 
 
-@pytest.mark.exhaustive("async_gossip", "one_sided_server")
 @pytest.mark.parametrize("strategy", ["gossip", "async_gossip", "one_sided_server"])
 def test_under_mpirun(tmp_path, tmp_path_factory, variables, strategy):
     job = subprocess.run(

@@ -187,7 +187,7 @@ def own_browser(own_site: Site, tmp_path_factory: pytest.TempPathFactory) -> Ite
     yield from open_browser(own_site, tmp_path_factory.mktemp("home"))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -> None:
     browser.open(f"https://{server.http}/ui/")
@@ -198,7 +198,7 @@ def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -
     browser.wait("document.querySelectorAll('#models tr').length === 1")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 def test_who_may_only_use_a_model_gets_its_form(
     server: Serving, site: Site, browser: Browser
@@ -288,7 +288,7 @@ def test_renewals_need_no_restart(own_server: Serving, own_site: Site, tmp_path:
         wait_until(is_refused)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 def test_browser_goes_on_after_the_renewal(
     own_browser: Browser, own_server: Serving, tmp_path: Path

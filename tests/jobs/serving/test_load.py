@@ -79,7 +79,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     made.close()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 @needs_chromium
 def test_page_shows_models_and_answers_a_sample(
@@ -120,7 +120,7 @@ def test_page_shows_models_and_answers_a_sample(
     _shoot(browser, "light")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 @needs_chromium
 def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser) -> None:
@@ -134,7 +134,7 @@ def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser)
         _shoot(browser, scheme)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 @needs_chromium
 def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
@@ -148,7 +148,7 @@ def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     assert "16" in browser.run("document.getElementById('took').innerText")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 @needs_chromium
 def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
@@ -170,7 +170,7 @@ def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
     assert call("bytes", 1536) == "1.5 KiB" and call("bytes", 0) == "0 bytes"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 @needs_chromium
 def test_a_site_with_the_address_of_this_machine_learns_nothing(

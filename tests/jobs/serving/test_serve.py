@@ -178,7 +178,7 @@ def test_what_the_client_of_kserve_reads(server: Serving, expected: np.ndarray) 
     check_answer(ask("/models/cnn/infer", infer_json(8)), expected)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 def test_the_client_of_kserve(server: Serving, expected: np.ndarray) -> None:
     python = Path(sys.prefix, "kserve", "bin", "python")

@@ -38,8 +38,7 @@ def workspace(tmp_path_factory):
         close_pools()
 
 
-@pytest.mark.slow("*25", "*50", "*75", "*00")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.covering(features=list_feature_pairs)
 @pytest.mark.timeout(400)  # a case with spares starts up to four new jobs
 @pytest.mark.parametrize("seed", sorted(SEEDS, key=lambda seed: job_of(draw(seed))))

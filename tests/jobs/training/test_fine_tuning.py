@@ -33,7 +33,7 @@ def expected(tmp_path):
     return bases.train_plainly(reference, bases.encode_chats(chats), 3, 0.1)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_lora_run_passes_mpidl_check(tmp_path, expected):
     checked = mpidl(2, "check", f"{tmp_path}/run.toml", "--set", "model.lora_rank=2")

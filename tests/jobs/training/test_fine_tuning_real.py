@@ -91,7 +91,7 @@ def link_without_dropout(name):
     Path("base/config.json").write_text(json.dumps(config))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.usefixtures("online", "context", "one_thread")
 @pytest.mark.parametrize("lora", [0, 8])
 @pytest.mark.parametrize("case", CASES)

@@ -170,8 +170,6 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gpus]:
 
 
 @pytest.mark.ci("cnn-2")
-@pytest.mark.slow("cnn-1", "resnet18-2", "gpt-2", "unet-1", "fno-1", "lstm-2")
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "ranks"), CASES)
 def test_gpus_train_as_cpus(gpus: Gpus, model: str, ranks: int) -> None:
     gpus.check(model, ranks)

@@ -24,8 +24,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     shutil.rmtree(path)  # gigabytes
 
 
-@pytest.mark.slow("lora-zero3-2")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("name", "ranks"), [(name, ranks) for name in ALL for ranks in RANKS])
 def test_peak_is_within_its_limit(folder: Path, name: str, ranks: int) -> None:

@@ -47,8 +47,7 @@ def test_the_ranks_change_nothing(run_folder: Path) -> None:
     np.testing.assert_allclose(found[0], found[3], atol=1e-4)
 
 
-@pytest.mark.slow("poisson")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("sampling", ["poisson", "shuffle"])
 def test_a_run_keeps_to_its_epsilon_over_a_resume(
     run_folder: Path, sampling: str, capsys: pytest.CaptureFixture[str]

@@ -159,16 +159,7 @@ def test_dtypes_and_shapes(gloo, operation):
         compare(operation, shape, dtype, gloo, async_op=bool(index % 2))
 
 
-@pytest.mark.slow(
-    "all_reduce",
-    "reduce_scatter",
-    "broadcast",
-    "all_gather",
-    "gather",
-    "scatter",
-    "all_to_all_uneven",
-)
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("operation", REDUCING + COPYING)
 def test_large_tensors(gloo, operation):

@@ -46,8 +46,6 @@ def check(config, context):
 
 
 @pytest.mark.ci("groups")
-@pytest.mark.slow("zero")
-@pytest.mark.exhaustive
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(
     ("name", "sections"),

@@ -30,7 +30,6 @@ def wanted(size: int, length: int, dtype: Any) -> np.ndarray:
 
 @pytest.mark.core("uint8-auto", "bfloat16-hierarchical", "complex64-nccl")
 @pytest.mark.ci
-@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("algorithm", ["auto", *ALL_REDUCE])
 @pytest.mark.parametrize("dtype", DTYPES)

@@ -75,7 +75,7 @@ def test_all_reduce(group: Group, cupy: Any, dtype: Any) -> None:
     "aware-ring", "aware-doubling", "aware-native", "host-rabenseifner", "host-direct"
 )
 @pytest.mark.ci("nccl-rabenseifner", "nccl-direct")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("algorithm", ["ring", "rabenseifner", "doubling", "direct", "native"])
 def test_algorithms_by_name(group: Group, cupy: Any, algorithm: str) -> None:

@@ -37,7 +37,6 @@ def test_equals_the_whole_batch_and_one_rank(train, context, folder, module):
     check_against_one_rank(run, context, folder, module)
 
 
-@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.parametrize("module", ["Weighted", "Chained"])
 @pytest.mark.parametrize(
     "sync", [{"strategy": "zero", "stage": 2}, {"overlap": "layers", "bucket_mib": 1e-5}]
@@ -46,7 +45,6 @@ def test_strategies_that_send_during_backward(train, module, sync):
     train(module, sync=sync).check_against_pytorch()
 
 
-@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.parametrize("module", ["Weighted", "Chained"])
 @pytest.mark.parametrize("bucket_mib", [0, 1e-5])
 def test_zero_stage_3(train, module, bucket_mib):

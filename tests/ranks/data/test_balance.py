@@ -32,9 +32,7 @@ def batches(sampler: Any) -> list[list[int]]:
 
 
 @pytest.mark.ci("shuffled")
-@pytest.mark.slow("sorted")
-@pytest.mark.exhaustive
-@pytest.mark.exhaustive(on="ranks4")
+@pytest.mark.slow
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("order", ["shuffled", "sorted", "tiny"])
 def test_batches_are_those_of_one_rank(context: Any, tmp_path: Path, order: str) -> None:

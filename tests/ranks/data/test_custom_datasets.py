@@ -32,7 +32,6 @@ def folder(tmp_path, context, monkeypatch):
 
 @pytest.mark.ci("step")
 @pytest.mark.slow
-@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("job", JOBS)
 def test_ranks_train_as_one_rank_does(context, folder, job):

@@ -54,7 +54,6 @@ def measure(context, folder, sections, steps=5):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @with_stage_3
 def test_the_dry_run_is_like_a_step(context, shared_path, sync):
     sections = model("Demanding") | {"sync": sync, "train": BFLOAT16 | {"global_batch": 2}}
@@ -63,7 +62,6 @@ def test_the_dry_run_is_like_a_step(context, shared_path, sync):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 def test_a_module_that_needs_bfloat16_predicts(context, shared_path):
     path, _ = train(context, shared_path, TORCH, model("HalfOnly") | {"train": BFLOAT16}, steps=2)
     predictor = mpidl.Predictor(path, context, backend=TORCH)
@@ -131,7 +129,6 @@ def test_unequal_blocks_need_one_call(context, xp, name):
     assert cost.collectives.total() == 1
 
 
-@pytest.mark.slow(on="cuda")
 @on_gpus
 @pytest.mark.parametrize("frozen", [0, 24])
 def test_stage_3_keeps_no_16_bit_copy_of_the_model(context, shared_path, frozen):
@@ -143,7 +140,6 @@ def test_stage_3_keeps_no_16_bit_copy_of_the_model(context, shared_path, frozen)
     assert start.peak < 1.5 * copy or not frozen  # a rank's shard is as large as `copy`
 
 
-@pytest.mark.slow(on="cuda")
 @on_gpus
 def test_stage_3_repeats_only_unchanged_casts(context, shared_path):
     sections = model("ChangingCasts") | {"train": BFLOAT16}
@@ -152,7 +148,6 @@ def test_stage_3_repeats_only_unchanged_casts(context, shared_path):
     assert_same(expected, actual, 1e-6)
 
 
-@pytest.mark.slow(on="cuda")
 @on_gpus
 @pytest.mark.parametrize("name", ["Deep", "Stepping"])
 def test_a_compiled_module_sends_during_backward(context, shared_path, monkeypatch, name):
@@ -190,7 +185,6 @@ def move_into_one_block(rnn):
             weight.set_(part.view(weight.shape))
 
 
-@pytest.mark.slow(on="cuda")
 @on_gpus
 @with_stage_3
 def test_flatten_parameters_costs_nothing(context, shared_path, monkeypatch, sync):
@@ -202,7 +196,6 @@ def test_flatten_parameters_costs_nothing(context, shared_path, monkeypatch, syn
     assert torch.nn.RNNBase.flatten_parameters is move_into_one_block
 
 
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ci("0", on="rocm")
 @on_gpus
 @pytest.mark.parametrize("stage", [0, 1, 2, 3])

@@ -66,7 +66,6 @@ def test_the_backend_adds_no_copies_or_waits(reference):
     assert not reference.waits and not reference.to_host and reference.collectives["allreduce"]
 
 
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ci("use_all_ranks", on="rocm")
 @pytest.mark.parametrize("route", ["ddp", "horovod", "use_all_ranks"])
 def test_a_step_costs_no_more_than_with_pytorchs_ddp(reference, route):
@@ -77,7 +76,6 @@ def test_a_step_costs_no_more_than_with_pytorchs_ddp(reference, route):
     assert last.collectives["broadcast"] == (route == "ddp")
 
 
-@pytest.mark.slow(on="cuda")
 def test_synchronized_batch_norm_needs_two_collectives_and_no_wait(reference):
     last = step_costs("synchronized")[-1]
     assert not last.waits and last.collectives.total() <= 2 * 53 + 2

@@ -43,7 +43,6 @@ def train(config, context):
 
 
 @pytest.mark.ci("benchmark", "tf32", on="rocm")
-@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize(
     ("backend", "flags"),
     [
@@ -80,7 +79,6 @@ def test_16_bits_with_every_zero_stage(context, shared_path, precision):
         assert_same(expected, run(0, "float32"), 1e-5)
 
 
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize(
     ("model", "optimizer"), [("Wide", "sgd"), ("Wide", "adam"), ("Tall", "sgd")]
 )
@@ -115,7 +113,6 @@ def test_check_scales_gradients_like_the_optimizer(context, shared_path, model, 
     assert report.has_passed, format_table(report.rows)
 
 
-@pytest.mark.slow(on="cuda")
 def test_doctor_checks_a_module(context, shared_path, monkeypatch):
     monkeypatch.chdir(shared_path)
     monkeypatch.setattr(device, "VARIANTS", {"ZeRO 3": device.VARIANTS["ZeRO 3"]})

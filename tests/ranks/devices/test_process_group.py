@@ -38,7 +38,6 @@ def summed(comm, xp):
 
 @pytest.mark.ci("host", "aware")
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("transport", ["group", "host", "aware"])
 def test_collectives_match_those_of_host_arrays(context, xp, transport, monkeypatch):

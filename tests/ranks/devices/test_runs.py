@@ -75,9 +75,7 @@ def folder(context, tmp_path):
 
 @pytest.mark.ci("sgd", "step_configured")
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ci("sgd", "step_configured", on="rocm")
-@pytest.mark.slow(on="cupy")
 @pytest.mark.parametrize(
     "case", [pytest.param(c, marks=WITH_CUPY if c == "topk" else ()) for c in CASES]
 )
@@ -93,7 +91,6 @@ def test_equals_numpy(context, folder, case):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("case", ["unused", "step_configured"])
 def test_resumes_on_the_other_backend(context, folder, case):
     expected, _ = train(context, folder / "whole", "numpy", CASES[case])
@@ -105,7 +102,6 @@ def test_resumes_on_the_other_backend(context, folder, case):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 def test_predicts(context, folder):
     path, _ = train(context, folder, TORCH, {})
     outputs = []
@@ -118,7 +114,6 @@ def test_predicts(context, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_parameter_server_learns(context, folder, overlap):
     sync = {"strategy": "parameter_server", "overlap": overlap}
@@ -128,7 +123,6 @@ def test_a_parameter_server_learns(context, folder, overlap):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("strategy", ["hogwild", "async_gossip", "one_sided_server"])
 def test_asynchronous_strategies_learn_and_resume(context, folder, strategy):
     sections = {"sync": {"strategy": strategy}, "train": {"epochs": 3}}
@@ -139,7 +133,6 @@ def test_asynchronous_strategies_learn_and_resume(context, folder, strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("teacher", ["mlp", "cnn", f"{FILE}:Plain"], ids=["mlp", "cnn", "module"])
 def test_distillation(context, folder, teacher):
     train(context, folder / "teacher", "numpy", {"model": {"name": teacher}})
@@ -158,7 +151,6 @@ STEPS = {
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("case", STEPS)
 def test_custom_step_resumes(context, folder, case):
     module, sections = STEPS[case]
@@ -175,7 +167,6 @@ def test_custom_step_resumes(context, folder, case):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
 def test_zero_stage_3(context, folder, name):
     train = {"epochs": 1, "seed": 3, "micro_batches": 1 if name == "Normalized" else 4}
@@ -191,7 +182,6 @@ def test_zero_stage_3(context, folder, name):
 
 @pytest.mark.ci("nan")
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ci("nan", on="rocm")
 @pytest.mark.parametrize(
     ("fault", "kind", "word"),
@@ -227,7 +217,6 @@ def test_out_of_memory_on_one_rank(context, folder, place):
 
 @pytest.mark.ci
 @pytest.mark.ci(on="rocm")
-@pytest.mark.slow(on="cupy")
 @WITH_CUPY
 @pytest.mark.skipif(bool(mock_torch.mode), reason="needs a PyTorch without GPUs")
 @pytest.mark.parametrize("backend", ["torch", "cupy"])
@@ -258,7 +247,6 @@ def test_the_dry_run_uses_the_gpu(context, folder, sync):
 
 @pytest.mark.ci
 @pytest.mark.ci(on="rocm")
-@pytest.mark.slow(on="cupy")
 @WITH_CUPY
 @pytest.mark.skipif(mock_torch.mode != "cupy", reason="needs the emulated device with CuPy")
 def test_a_built_in_model_with_a_pytorch_loss_keeps_cupy(context, folder):
@@ -268,7 +256,6 @@ def test_a_built_in_model_with_a_pytorch_loss_keeps_cupy(context, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 def test_a_late_optimizer_error_reaches_all_ranks(context, folder):
     with raises(MpidlError, match="such group"):
         train(context, folder, TORCH, model("Failing"))

@@ -98,7 +98,6 @@ REMOVED = {
 }
 
 
-@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("name", REMOVED)
 def test_a_wait_that_is_removed_from_mpidl_is_missed(context, shared_path, monkeypatch, name):
     stage, owner = REMOVED[name]

@@ -44,10 +44,8 @@ def test_generated_cases_equal_pytorch(seed, context, folder):
     assert_acceptable(seed, context, folder)
 
 
-@pytest.mark.slow("0", "3", "5", "6", "9", "10", "12", "15")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.slow("1", "2", "4", "7", "8", "11", "13", "14", on="ranks2")
-@pytest.mark.exhaustive(on="ranks2")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("index", range(FULL_CASES))
 def test_further_generated_cases_equal_pytorch(index, context, folder):
@@ -111,8 +109,7 @@ def test_local_batch_statistics_count_as_a_silent_difference(context, folder, mo
     assert outcome.verdict == "silently different"
 
 
-@pytest.mark.slow("0", "3")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("index", range(25))
 def test_generated_jobs_are_right_or_fail_the_check(index, context, folder):

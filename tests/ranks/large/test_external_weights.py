@@ -160,8 +160,6 @@ def constructions(monkeypatch):
 
 
 @pytest.mark.ci("lora_step-allreduce")
-@pytest.mark.slow("Lora-zero3")
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("sync", SYNC)
 @pytest.mark.parametrize("name", ["Lora", "LoraStep", "lora", "lora_step"])
 def test_large_module_is_constructed_once(context, shared_path, constructions, name, sync):

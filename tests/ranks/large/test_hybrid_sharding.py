@@ -22,8 +22,7 @@ def hybrid(context):
 
 
 @pytest.mark.ci("Idioms")
-@pytest.mark.slow("Routed")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Idioms", "Routed", "Normalized", "Clamped"])
 def test_run_equals_the_unsharded_run_and_resumes(context, shared_path, hybrid, name):
     sections = {

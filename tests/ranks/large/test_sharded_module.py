@@ -13,8 +13,6 @@ pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"),
 
 
 @pytest.mark.ci("Idioms")
-@pytest.mark.slow("Forces", "Clamped")
-@pytest.mark.exhaustive
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive", "Clamped"])
 def test_run_equals_the_unsharded_run(context, shared_path, name):

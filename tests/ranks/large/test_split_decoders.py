@@ -196,9 +196,7 @@ WORKING |= {"gemma3n": ("tensor=2",), "cohere": ("pipeline=2",)}
 
 @pytest.mark.ci("longrope", "convolution")
 @pytest.mark.ci("longrope", "convolution", on="cuda")
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ci("convolution", on="rocm")
-@pytest.mark.slow(on="rocm")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_drawn_split_equals_transformers_or_is_rejected(context, shared_path, family):
@@ -216,8 +214,6 @@ def test_a_drawn_split_equals_transformers_or_is_rejected(context, shared_path, 
                 assert ("pipeline=N" in caught.value.remedy) == ("pipeline=2" in working)
 
 
-@pytest.mark.slow(on="cuda")
-@pytest.mark.slow(on="rocm")
 @pytest.mark.ranks(2)
 def test_rounding_does_not_hide_a_wrong_split(context, shared_path):
     sparse = {"activation_sparsity_pattern": [0.0, 0.0, 0.0, 0.95], "intermediate_size": 16384}
@@ -228,8 +224,6 @@ def test_rounding_does_not_hide_a_wrong_split(context, shared_path):
                 group.open(folder)
 
 
-@pytest.mark.slow(on="cuda")
-@pytest.mark.slow(on="rocm")
 @pytest.mark.ranks(2)
 def test_a_tied_weight_may_be_stored_as_the_head(context, shared_path):
     from safetensors.torch import load_file, save_file

@@ -32,9 +32,7 @@ def datasets(context, tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.core("data/tiny", on="ranks2")
 @pytest.mark.ci("data/tiny", on="cuda")
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ci("data/tiny", on="rocm")
-@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize("validation", ["data/validation", "data/tiny"])
 def test_all_ranks_give_the_result_of_one(context, validation):
     data = {"validation": validation}
@@ -69,9 +67,7 @@ def test_a_failure_on_the_last_rank_gives_one_note(context, broken, monkeypatch)
 
 @pytest.mark.ci("local_sgd", "parameter_server")
 @pytest.mark.slow
-@pytest.mark.slow(on="cuda")
 @pytest.mark.ci("zero", "local_sgd", on="rocm")
-@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd", "parameter_server"])
 def test_fitted_transforms_do_not_depend_on_the_ranks(context, strategy):
     data = {"robust": True, "ramps": 4, "validation": "data/tiny"}

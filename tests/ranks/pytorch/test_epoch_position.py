@@ -30,15 +30,7 @@ pytestmark = [
 
 
 @pytest.mark.ci("shared-tqdm-True")
-@pytest.mark.slow(
-    "shared-enumerate-False",
-    "shared-prefetch-True",
-    "shared-slices-True",
-    "shared-look-False",
-    "stream-filter-True",
-    "scaling-bare-True",
-)
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("is_given", [True, False])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("loader", LOADERS)

@@ -296,8 +296,6 @@ def test_ranks_join_at_any_point_of_a_loop_with_two_optimizers(overlap):
 
 @pytest.mark.ci
 @pytest.mark.ci(on="ranks2")
-@pytest.mark.slow(on="cuda")
-@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize("as_dense", [False, True])
 def test_ranks_with_sparse_gradients_join(as_dense):
     tables = []
@@ -343,8 +341,6 @@ def test_sparse_gradients_train_like_one_process(name, as_dense):
 
 @pytest.mark.slow
 @pytest.mark.ci(on="ranks2")
-@pytest.mark.slow(on="cuda")
-@pytest.mark.slow(on="rocm")
 def test_a_sparse_table_is_sent_as_rows_until_it_gets_a_dense_gradient():
     tables = [torch.nn.Embedding.from_pretrained(draw(0, 99, 2), False, sparse=True) for _ in "ab"]
     plain, shared = (torch.optim.SGD(table.parameters(), 0.1) for table in tables)

@@ -194,18 +194,7 @@ def test_a_step_without_its_samples_takes_those_of_the_loss(context: Any) -> Non
 COUNTS = [(8, 8, 8, 8), (15, 1, 4, 2), (0, 16, 3, 0), (0, 0, 0, 0)]  # samples of each rank
 
 
-@pytest.mark.slow(
-    "allreduce-options0-2",
-    "allreduce-options1-1",
-    "robust-options2-2",
-    "zero-options3-1",
-    "zero-options4-2",
-    "zero-options5-1",
-    "local_sgd-options6-2",
-    "local_sgd-options7-1",
-)
-@pytest.mark.exhaustive
-@pytest.mark.exhaustive(on="ranks4")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("passes", [1, 2])
 @pytest.mark.parametrize(

@@ -69,8 +69,7 @@ def interrupt(loop, comm, event, is_killed):
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.exhaustive
-@pytest.mark.slow("0", "1", *map(str, range(5, 27)))
+@pytest.mark.slow
 @pytest.mark.ci("2", "3", "4")
 @pytest.mark.parametrize("seed", range(200))
 def test_a_drawn_loop_loses_nothing(seed, context, restart):

@@ -26,8 +26,7 @@ CASES = [(family, real) for family in kernels.cuda_families() for real in elemen
 
 
 @pytest.mark.ci("sm_80-optim-float", "sm_90-pointwise-f16")
-@pytest.mark.slow("sm_90-*-float", "sm_90-*-bf16", "sm_90-*-double")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "real"), CASES)
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> None:
@@ -42,7 +41,7 @@ def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> 
         assert registers <= most and shared <= 48 << 10, (name, registers, shared)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 @pytest.mark.parametrize("family", ["flash", "flash_backward"])
 def test_attention_fits_the_registers_for_all_sizes_of_heads(

@@ -124,7 +124,6 @@ def test_extensions_get_common_functions_on_any_device(torch_ops):
     np.testing.assert_allclose(update(torch_ops.xp, torch_ops.to_device(x)).get(), update(np, x))
 
 
-@pytest.mark.slow(on="cupy")
 @pytest.mark.environments("host", "cupy")
 def test_other_functions_need_cupy(torch_ops):
     x = torch_ops.to_device(np.array([[3.0, 1.0], [2.0, 5.0]]))

@@ -148,7 +148,7 @@ def test_a_prediction_is_requeued_and_keeps_its_chunks(
     assert (tmp_path / "computed").read_text().split().count("10") == 1
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_three_minutes_of_training_under_a_limit_of_one_minute(
     slurm: dict[str, str], run_folder: Path
@@ -171,7 +171,7 @@ def test_three_minutes_of_training_under_a_limit_of_one_minute(
     assert min(restarts) >= 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_an_unchanged_script_survives_two_time_limits(
     slurm: dict[str, str], tmp_path: Path

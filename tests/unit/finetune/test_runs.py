@@ -92,8 +92,6 @@ CASES = {
 }
 
 
-@pytest.mark.slow("chat-2-2", "pairs-0-4", "texts-2-2", "decoder-0-4", "images-0-4")
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("lora", "micro_batches"), [(0, 4), (2, 2)])
 @pytest.mark.parametrize("case", CASES)
 def test_losses_equal_those_of_transformers(case, lora, micro_batches, capsys):
@@ -167,8 +165,6 @@ def final_weights(folder):
     return mpidl.load(f"{folder}/checkpoints/step-{STEPS:08d}.h5").module.state_dict()
 
 
-@pytest.mark.slow("lora-moved", "user-replaced")
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["moved", "replaced"])
 @pytest.mark.parametrize("kind", ["full", "lora", "user"])
 def test_a_run_resumes_and_opens_without_its_base(kind, change):
@@ -284,8 +280,6 @@ def evaluate(capsys, command):
     return json.loads(capsys.readouterr().out)["loss"]
 
 
-@pytest.mark.slow("title,text", "prompt,response")
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "names",
     [

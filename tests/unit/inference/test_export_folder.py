@@ -99,8 +99,6 @@ def test_a_folder_equals_that_of_save_pretrained_without_the_base(train, kind, c
     assert compute_logits(load_model("tuned-0.1B")).equal(compute_logits(trained))
 
 
-@pytest.mark.slow("dora", "embedding")
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "adapter", ["lora", "dora", "pissa", "bias", "embedding", "head", "tokens", "ia3"]
 )
@@ -123,8 +121,6 @@ def test_a_16_bit_base_is_merged_in_float32_and_rounded_once(train):
         torch.testing.assert_close(load_model(folder).state_dict(), rounded, rtol=0, atol=0)
 
 
-@pytest.mark.slow("lora")
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("adapter", ["lora", "dora", "embedding", "head", "prompt"])
 def test_an_adapter_is_exported_without_reading_the_base(train, adapter, monkeypatch, capsys):
     trained, sizes, read = train(adapter=adapter, dtype="bfloat16"), [], ckpt.StoredWeights.read

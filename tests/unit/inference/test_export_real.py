@@ -10,7 +10,7 @@ from mpidl.config import load_config
 from mpidl.train.trainer import Trainer
 from tests.paths import ROOT
 
-pytestmark = [pytest.mark.peer, pytest.mark.usefixtures("online"), pytest.mark.exhaustive]
+pytestmark = [pytest.mark.peer, pytest.mark.usefixtures("online"), pytest.mark.slow]
 pytestmark += [pytest.mark.timeout(900)]
 torch, transformers, peft = map(pytest.importorskip, ("torch", "transformers", "peft"))
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"

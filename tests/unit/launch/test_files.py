@@ -291,7 +291,7 @@ for attempt in range(100):
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_kills_at_random_moments_lose_no_completed_save(launch):
     require("torch")
     Path("train.py").write_text(KILLS)

@@ -135,7 +135,7 @@ def test_few_groups_leave_the_verdict_open():
     assert result.comparison.final.verdict == "undecided" and "1 group is too few" in lines
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_labels_that_depend_only_on_the_group_seldom_give_a_win():
     verdicts = []
     for seed in range(100):

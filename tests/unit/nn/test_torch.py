@@ -62,7 +62,6 @@ def model(
     return layer, made
 
 
-@pytest.mark.slow(on="cupy")
 @pytest.mark.environments("host", "cupy")
 def test_parameters_and_gradients_are_those_of_the_module(
     ops: Any, rng: np.random.Generator
@@ -94,7 +93,6 @@ def test_parameters_and_gradients_are_those_of_the_module(
 
 
 @pytest.mark.core("cupy")
-@pytest.mark.slow(on="cupy")
 @pytest.mark.environments("host", "cupy")
 def test_state_that_is_loaded_reaches_the_module(ops: Any) -> None:
     layer, made = model(ops)
@@ -121,7 +119,6 @@ def test_whole_numbers_are_stored_exactly(dtype: str) -> None:
     assert torch.equal(joined(parts_of(tensor).float()), tensor.long())
 
 
-@pytest.mark.slow(on="cupy")
 @pytest.mark.environments("host", "cupy")
 def test_random_masks_follow_from_seed_step_and_micro_batch(ops: Any) -> None:
     _, made = model(ops, lambda: nn.Sequential(nn.Linear(4, 64), nn.Dropout(0.5)))
@@ -178,7 +175,6 @@ def test_lazy_parameters_get_their_shape() -> None:
     assert torch.equal(layer.module[1].running_mean, torch.zeros(3))
 
 
-@pytest.mark.slow(on="cupy")
 @pytest.mark.environments("host", "cupy")
 def test_fields_reach_the_arguments_of_their_names(ops: Any, rng: np.random.Generator) -> None:
     class Two(nn.Module):  # type: ignore[name-defined,misc]
@@ -198,7 +194,6 @@ def test_fields_reach_the_arguments_of_their_names(ops: Any, rng: np.random.Gene
     np.testing.assert_allclose(ops.to_host(found), wanted, rtol=1e-5)
 
 
-@pytest.mark.slow(on="cupy")
 @pytest.mark.environments("host", "cupy")
 def test_a_step_in_16_bits_trains_parameters_of_32(ops: Any, rng: np.random.Generator) -> None:
     _, made = model(ops, lambda: nn.Linear(4, 4))

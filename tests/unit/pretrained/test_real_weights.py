@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.peer,
     pytest.mark.usefixtures("online"),
     pytest.mark.needs("embeddings"),
-    pytest.mark.exhaustive,
+    pytest.mark.slow,
 ]
 transformers = pytest.importorskip("transformers")
 PAGE = (ROOT / "docs/architecture.md").read_text()

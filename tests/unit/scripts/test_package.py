@@ -73,7 +73,7 @@ def test_kernels_are_built_with_cc_as_far_as_it_can(tmp_path, rejected, kernels,
     assert ("MPIDL_KERNELS" in done.stderr) == (levels is None)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.needs("clients")
 @pytest.mark.skipif(not shutil.which("clang"), reason="Clang is not installed")
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")

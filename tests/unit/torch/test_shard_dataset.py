@@ -125,7 +125,7 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_torchrun_needs_no_mpi(data, tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     (tmp_path / "loop.py").write_text(TORCHRUN)

@@ -62,7 +62,7 @@ def test_a_state_of_0_5_0_keeps_its_order(data, shuffle):
 
 @pytest.mark.core("0", "2", "3")
 @pytest.mark.ci("1", "4", "5")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 def test_ranks_divide_an_epoch_and_resume_on_other_counts(data, monkeypatch, seed):
     rng = np.random.default_rng(seed)

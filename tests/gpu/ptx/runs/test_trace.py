@@ -29,8 +29,7 @@ def run(*args, **options):
     return results
 
 
-@pytest.mark.slow("gpt2", "unet", "volume", "fno", "encoder")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_a_step_is_one_graph(model):
     step = run(model, BFLOAT16, steps=5)[0]["steps"][-1]
@@ -44,8 +43,7 @@ def test_a_step_is_one_graph(model):
         assert 1e3 * seconds <= A100_MILLISECONDS[model]
 
 
-@pytest.mark.slow("unet")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_graphs_need_no_more_memory_than_eager_steps(model):
     """Two epochs of five full batches, a smaller one, and a validation of more than a batch."""
@@ -82,7 +80,7 @@ def test_ranks_capture_and_replay_together():
 
 
 @pytest.mark.slow("compression=powersgd")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting",
     [*(f"compression={name}" for name in ("bf16", "int8", "sign", "powersgd")), "strategy=gossip"],

@@ -46,7 +46,7 @@ def read_all(command):
 
 
 @pytest.mark.ci("0")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_windows_match_xarray(seed, monkeypatch):
     rng = np.random.default_rng(seed)

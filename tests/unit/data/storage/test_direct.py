@@ -48,8 +48,7 @@ def compare_random_ranges(reader, expected, rng):
 
 
 @pytest.mark.ci("c-0")
-@pytest.mark.slow("*-25", "c-50", "c-75", "c-100", "c-125", "numpy-0")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 500, 25))
 def test_generated_files_equal_h5py(tmp_path, either_kernels, first):
     for seed in range(first, first + 25):

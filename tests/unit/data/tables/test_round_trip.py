@@ -9,8 +9,7 @@ from tests.roundtrip.check import PASSED, round_trip
 
 
 @pytest.mark.ci("0")
-@pytest.mark.slow("20", "40")
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("start", range(0, 140, 20))
 def test_a_table_is_read_exactly_or_the_error_names_the_deciding_option(tmp_path, start):
     outcomes = {seed: round_trip(seed, tmp_path) for seed in range(start, start + 20)}

@@ -92,10 +92,7 @@ def saved_group() -> dict[str, Any]:
 
 
 @pytest.mark.ci("current-cycle-0.02")
-@pytest.mark.slow(
-    "current-cosine-0.1", "current-lambda-0.1", "current-sequence-0.1", "0.4-cycle-0.02"
-)
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("lr", [0.1, 0.02])
 @pytest.mark.parametrize("schedule", ["none", "cosine", "cycle", "lambda", "sequence"])
