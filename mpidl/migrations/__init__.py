@@ -30,6 +30,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 9): 10,
     ("checkpoint", 10): 11,
     ("checkpoint", 11): 12,
+    ("checkpoint", 12): 13,
 }
 
 

@@ -60,6 +60,7 @@ FORMATS = {
             10: "0.10.0",
             11: "0.11.0",
             12: "0.12.0",
+            13: "0.13.0",
         },
     ),
     "sealed file": Format("files for recipients, see docs/guide/security.md", {1: "0.2.0"}),

@@ -21,10 +21,10 @@ def resume_marked(run, name, settings="", ranks=1, option="--resume"):
     return result | {"has continued": has_continued}
 
 
-def resume_without_defaults(run, name):
+def resume_without_defaults(run, name, ranks=1):
     path = Path(f"configs/{name}.toml")
     path.write_text(re.sub(r'defaults = "[\d.]+"', "", path.read_text()))
-    return resume_marked(run, name)
+    return resume_marked(run, name, ranks=ranks)
 
 
 def resume_asynchronous(run, name, ranks):

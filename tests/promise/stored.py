@@ -39,14 +39,15 @@ def unpack(release: str, folder: Path) -> dict[str, Any]:
 
 def _relocate(folder: Path) -> None:
     """Adjust the absolute paths and file times in indexes and in a script's run directory."""
+    datasets = {folder / name for name in ("written", "sweep", "sources")}
     for manifest in folder.glob("place/**/manifest.json"):
         tree = json.loads(manifest.read_text().replace(STORED_IN, str(folder)))
         for shard in tree["shards"]:
-            if {folder / "written", folder / "sweep"}.isdisjoint(Path(shard["file"]).parents):
+            if datasets.isdisjoint(Path(shard["file"]).parents):
                 shard["file"] = str(folder / "place" / Path(shard["file"]).name)
             os.utime(shard["file"], ns=(shard["mtime_ns"],) * 2)
         manifest.write_text(json.dumps(tree))
-    for name in ("script", "submitted"):
+    for name in ("script", "submitted", "launched"):
         for file in (folder / name).rglob("*"):
             if file.is_file() and file.suffix not in (".flight", ".h5"):
                 content = file.read_bytes()
@@ -57,7 +58,12 @@ def _relocate(folder: Path) -> None:
                 os.utime(path, ns=(mtime, mtime))
 
 
-def read_losses(run: Path) -> dict[str, float]:
-    """Return the loss of each step in the metrics of a run."""
+def read_steps(run: Path) -> list[dict[str, Any]]:
+    """Return the record of each step in the metrics of a run."""
     records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
-    return {str(record["step"]): record["loss"] for record in records if record["kind"] == "step"}
+    return [record for record in records if record["kind"] == "step"]
+
+
+def read_losses(run: Path) -> dict[str, float]:
+    """Return the loss of each step of a run."""
+    return {str(record["step"]): record["loss"] for record in read_steps(run)}

@@ -31,13 +31,14 @@ from tests.promise.checks import CHECKS
 from tests.promise.checks_0_9 import CHECKS_OF_0_9
 from tests.promise.checks_0_10 import CHECKS_OF_0_10
 from tests.promise.checks_0_11 import CHECKS_OF_0_11
+from tests.promise.checks_0_12 import CHECKS_OF_0_12
 from tests.promise.stored import RESULTS, unpack
 
 TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name in checks]
 READ_ONLY = re.compile(r": (data|evaluate|read|toml|runs:) ")
 PACKAGES = {
     "peft": "chat|reviews|replies|template|alpaca|plain|titles|tuned",
-    "xarray": "coordinates|job of maps|^0.(8|9|10|11).0",
+    "xarray": "coordinates|job of maps|^0.(8|9|10|11|12).0",
     "lightning": "lightning",
     "accelerate": "transformers",
     "torch": r"^(?!0\.[12]\.0)[\d.]+: (?!data|resume blocks|run dir)",
@@ -149,6 +150,7 @@ def test_every_file_opens(release, run, unpacked):
 def find_check(title):
     """Return the function and the arguments of the check "RELEASE: NAME"."""
     for pattern, function, *arguments in [
+        *CHECKS_OF_0_12,
         *CHECKS_OF_0_11,
         *CHECKS_OF_0_10,
         *CHECKS_OF_0_9,
@@ -188,6 +190,8 @@ def choose_tolerance(title, key):
     "0.10.0: models: load and differentiate",
     "0.11.0: writer: finish unfinished on 1 rank(s)",
     "0.11.0: epochs: on 2 ranks",
+    "0.12.0: writer: finish unfinished on 1 rank(s)",
+    "0.12.0: loops: on 2 ranks",
 )
 @pytest.mark.slow
 @pytest.mark.covering(features=lambda title: [title])

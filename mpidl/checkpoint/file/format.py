@@ -33,7 +33,7 @@ from mpidl.usercode.code import is_code
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 12  # `FEATURES` lists what each version adds
+VERSION = 13  # `FEATURES` lists what each version adds
 LOOP_STATE_VERSION = 12  # also written for a loop's other networks, device arrays and schedules
 SPATIAL_VERSION = 11
 HAND_BUILT_VERSION = 10  # also written for hand-built models
@@ -293,6 +293,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
+    13: VersionFeatures("0.13"),
     LOOP_STATE_VERSION: VersionFeatures("0.12"),
     SPATIAL_VERSION: VersionFeatures(
         "0.11",

@@ -27,6 +27,7 @@ COMMITS = {
     "0.9.0": "b47ed7de",
     "0.10.0": "ca45d587",
     "0.11.0": "9dec4bfe",
+    "0.12.0": "406e8ea7",
 }
 LAST_RELEASE = [*COMMITS][-1]
 CORRECTIONS = Path(__file__).with_name("corrections.toml")

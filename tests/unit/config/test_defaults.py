@@ -59,6 +59,17 @@ def test_the_entries_of_a_release_never_change():
             "rounding_ties",
             "copies_by_label",
         ],
+        "0.12": [
+            "one_pass",
+            "wide_linear_models",
+            "sized_models",
+            "staggered_axes",
+            "hogwild_bursts",
+            "used_up_skips",
+            "break_ends_epoch",
+            "kept_time_limit",
+            "first_rank_values",
+        ],
     }
     assert mpidl.__version__.startswith(f"{NEWEST}.")
     settings = [each for name in DEFAULTS for each in DEFAULTS[name] if isinstance(each, Default)]
