@@ -39,18 +39,27 @@ from mpidl.nn import (
 from mpidl.options import NotNegative, Positive, Share
 
 PadMode = Literal["zeros", "circular", "reflect"]
+ActivationName = Literal[
+    "relu", "gelu", "gelu_tanh", "silu", "tanh", "sigmoid", "hard_sigmoid", "hard_swish"
+]
 
 
 @model(samples="any", tiny={"hidden": (32,)})
 def mlp(
-    input_shape: tuple[int, ...], outputs: int, *, hidden: tuple[Positive, ...] = (256, 256)
+    input_shape: tuple[int, ...],
+    outputs: int,
+    *,
+    hidden: tuple[Positive, ...] = (256, 256),
+    activation: ActivationName = "relu",
 ) -> list[Layer]:
-    """Multi-layer perceptron with ReLU on flattened samples.
+    """Multi-layer perceptron on flattened samples.
 
     Args:
         hidden: Sizes of the hidden layers.
+        activation: Activation function of the hidden layers. With "relu", the derivatives are
+            piecewise constant; "gelu", "silu" and "tanh" give smooth derivatives.
     """
-    return [Flatten(), *(Dense(units, relu=True) for units in hidden), Dense(outputs)]
+    return [Flatten(), *(Dense(units, activation=activation) for units in hidden), Dense(outputs)]
 
 
 @model(samples="image", tiny={"channels": (8, 16), "hidden": (32,)})

@@ -273,6 +273,11 @@ def _has_stencils(config: Settings) -> bool:
     return model.get("name") == "fno" and has_options
 
 
+def _has_mlp_activation(config: Settings) -> bool:
+    model = shorten(config.get("model", {}))
+    return model.get("name") == "mlp" and "activation" in model
+
+
 def _has_named_statistics(config: Settings) -> bool:
     data = config.get("data", {})
     return any(isinstance(data.get(key), str | Mapping) for key in ("mean", "std"))
@@ -293,7 +298,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
-    13: VersionFeatures("0.13"),
+    13: VersionFeatures("0.13", in_settings=_has_mlp_activation),
     LOOP_STATE_VERSION: VersionFeatures("0.12"),
     SPATIAL_VERSION: VersionFeatures(
         "0.11",
