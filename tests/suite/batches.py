@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from tests.suite.launches import LAUNCH, UnavailableError
-from tests.suite.tiers import LATE_TIERS, TIER
+from tests.suite.tiers import TIER
 from tests.suite.warm.stub import SERVERS
 from tests.suite.worker import Worker, make_report
 
@@ -42,7 +42,7 @@ def make_batches(items):
     groups = defaultdict(list)
     for item in items:
         kind = find_kind(item)
-        is_long = kind == "jobs" and item.stash.get(TIER, None) in LATE_TIERS
+        is_long = kind == "jobs" and item.stash.get(TIER, None) == "slow"
         groups[kind, item.stash[LAUNCH], item.path if is_long else None].append(item)
     first = []
     batches = []
