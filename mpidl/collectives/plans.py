@@ -22,7 +22,6 @@ class Plan(list[Round]):
     """The list of communication rounds that one rank runs for a collective.
 
     Attributes:
-        exchanges_only: Whether all rounds are exchanges.
         before: The shared-memory rounds at the start.
         after: The shared-memory rounds at the end.
         is_simple: Whether there are exchanges between those, and no other rounds.
@@ -32,7 +31,6 @@ class Plan(list[Round]):
     def __init__(self, rounds: Iterable[Round]) -> None:
         super().__init__(rounds)
         exchanges = [step for step in self if type(step) is Exchange]
-        self.exchanges_only = len(exchanges) == len(self)
         self.before = _leading_shared(self)
         self.after = _leading_shared(reversed(self))[::-1]
         self.is_simple = 0 < len(exchanges) == len(self) - len(self.before) - len(self.after)

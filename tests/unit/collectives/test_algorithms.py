@@ -53,7 +53,7 @@ def test_short_plans_are_kept_and_long_ones_are_not() -> None:
     cache = PlanCache(0, 2)
     ring = ALL_REDUCE["ring"].make((0, 1))
     plan = cache(ring, 100)
-    assert isinstance(plan, Plan) and plan.exchanges_only
+    assert isinstance(plan, Plan) and len(plan.exchanges) == len(plan)
     assert cache(ring, 100) is plan
     long = LONGEST * (1 << 20)
     assert list(cache(ring, long)) == list(ring(0, 2, long))
@@ -85,7 +85,7 @@ def test_a_plan_summarizes_its_rounds(context):
         (2, 1, slice(5, 8), nobody, slice(4, 4), 0, False),
         (3, nobody, slice(6, 6), 2, slice(7, 9), 2, True),
     ]
-    assert plan.is_simple and Plan([send]).is_simple and not plan.exchanges_only
+    assert plan.is_simple and Plan([send]).is_simple and len(plan.exchanges) < len(plan)
     assert not (Plan([]).is_simple or Plan([send, a, send]).is_simple or Plan([a]).largest)
 
 
