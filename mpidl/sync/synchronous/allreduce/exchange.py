@@ -17,10 +17,8 @@ from mpidl.accelerator.cupy_view import cupy_on, has_cupy_view
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
-from mpidl.comm.context import Context
 from mpidl.comm.transport import CommunicationThread, SideStream, array_module, host_view
 from mpidl.compression import Compressor
-from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.nn.parameters import WholeStorage
 from mpidl.optim import RunState
@@ -210,35 +208,6 @@ def _view_for(compressor: Compressor, bucket: Any) -> Iterator[Any]:
     else:
         with host_view(bucket, aware=compressor.on_device and not is_tensor) as values:
             yield values
-
-
-def choose_overlap(
-    wanted: str, group: Group, context: Context, on_host: bool, *, packed: bool = False
-) -> str:
-    """Return how communication overlaps the backward pass: "stream", "thread", "layers" or "off".
-
-    Args:
-        wanted: "thread", "layers", "off", or "auto" (a thread across nodes or with GPUs). With
-            NCCL, all but "off" become "stream".
-        on_host: Whether the gradients are in host memory.
-        packed: Whether the gradients are compressed into packets that the host sends.
-
-    Raises:
-        ConfigError: "thread" is requested, but the MPI library does not support threads.
-    """
-    queues = group.size > 1 and group.stream_ordered and not on_host and not packed
-    if wanted != "off" and queues:
-        return "stream"
-    if wanted == "auto":
-        gains = group.node_count > 1 or not on_host
-        wanted = ("thread" if context.threads_allowed else "layers") if gains else "off"
-    if wanted == "thread" and not context.threads_allowed:
-        raise ConfigError(
-            "this MPI does not allow several threads",
-            setting="sync.overlap",
-            remedy='use "layers", "off" or "auto"',
-        )
-    return wanted
 
 
 def split_state(state: RunState, buckets: set[str]) -> RunState:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import time
-from enum import Enum, auto
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -22,11 +21,12 @@ from mpidl.options import MebiBytes, OneOf, Section
 from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.node_levels import NodeLevels
 from mpidl.sync.strategy import RunInfo, StepScalars
-from mpidl.sync.synchronous.allreduce.exchange import (
-    BucketExchange,
+from mpidl.sync.synchronous.allreduce.exchange import BucketExchange, share_message, split_state
+from mpidl.sync.synchronous.allreduce.overlap import (
+    ORDERED_BY_PASS,
+    BucketSending,
     choose_overlap,
-    share_message,
-    split_state,
+    plan_sending,
 )
 from mpidl.sync.synchronous.allreduce.rows import all_reduce_rows
 from mpidl.sync.synchronous.buckets import (
@@ -46,18 +46,6 @@ TORCH_BUCKET = 25 << 20  # bytes, as in DDP: each call of PyTorch's process grou
 # minimum bytes.
 TCP_BLOCK, TCP_BUCKET = 256 << 10, 1 << 20
 AGREE_EVERY = 256  # steps between agreements on the order of buckets, after steps 1, 2, 4, ...
-
-
-class BucketSending(Enum):
-    """When the buckets of a step are sent."""
-
-    WHEN_READY = auto()  # during the backward pass
-    AFTER_PASS = auto()
-    AFTER_PASS_REORDERED = auto()  # with the cuts and order of WHEN_READY, and so with its bits
-    WITH_SCALARS = auto()  # after the pass, in one message with the loss and the counts
-
-
-ORDERED_BY_PASS = (BucketSending.WHEN_READY, BucketSending.AFTER_PASS_REORDERED)
 
 
 class AllReduce(SynchronousStrategy):
@@ -152,29 +140,20 @@ class AllReduce(SynchronousStrategy):
         if chosen.guard != "auto":
             self.group.guard = chosen.guard
         on_host = parameters.ops.xp is np and not self.run.mixed
-        self.compressor: Compressor | None = chosen.compression.create(self.run.seed)
-        if self.compressor is not None:
-            self.has_error_feedback = getattr(self.compressor.options, "error_feedback", False)
-            if self.run.recipe:
-                self.compressor._use_recipe()
-        if chosen.masked and context.size > 1:
-            from mpidl.sync.synchronous.allreduce.masked import MaskedSum
-
-            self.compressor = MaskedSum(self.group)
+        self.compressor = self._create_gradient_compressor()
+        is_compressed = self.compressor is not None
         self._packs_on_host = self.compressor is not None and not (
             self.compressor._stays_on_device(parameters.spare, self.group)
         )
         self.overlap = choose_overlap(
             chosen.overlap, self.group, context, on_host, packed=self._packs_on_host
         )
-        # A step with a compressor is not queued, so the host enqueues each of its buckets.
-        is_eager = self.overlap == "stream" and self.compressor is not None
-        self.overlaps = (self.overlap in ("thread", "layers") or is_eager) and context.size > 1
-        self._sending = self._choose_sending()
-        self.sends_early = context.size > 1 and self._sending in ORDERED_BY_PASS
+        self._sending, self.overlaps, self.sends_early = plan_sending(
+            self.overlap, parameters, self.run, context.size, is_compressed=is_compressed
+        )
         self.allows_extra_gradients = not chosen.masked
         # a compressor has a per-rank residual, which it updates before communicating
-        self.replicated = self.compressor is None
+        self.replicated = not is_compressed
         self.exchange = BucketExchange(
             parameters,
             self.group,
@@ -201,20 +180,18 @@ class AllReduce(SynchronousStrategy):
         self._cut(self.tuner.current if self.tuner else self._choose_bucket_bytes())
         self._started = time.monotonic()
 
-    def _choose_sending(self) -> BucketSending:
-        if self.overlap == "off":
-            if self.compressor is None and not self.parameters.tables:
-                return BucketSending.WITH_SCALARS
-            return BucketSending.AFTER_PASS
-        # If a module's ranks take different branches, they complete their buckets at different
-        # points between the collectives of its batch norms.
-        if self.run.needs_collective:
-            ops = self.parameters.ops
-            if ops.name == "torch" and ops.memory and not self.run.mixed:
-                return BucketSending.AFTER_PASS  # NCCL requires one order of calls on all ranks
-            if self.overlap == "layers" and self.run.autocasts:
-                return BucketSending.AFTER_PASS_REORDERED  # a blocking all-reduce could deadlock
-        return BucketSending.WHEN_READY
+    def _create_gradient_compressor(self) -> Compressor | None:
+        """Return the compressor, or the masks of secure aggregation, which act as one."""
+        compressor: Compressor | None = self.options.compression.create(self.run.seed)
+        if compressor is not None:
+            self.has_error_feedback = getattr(compressor.options, "error_feedback", False)
+            if self.run.recipe:
+                compressor._use_recipe()
+        if self.options.masked and self.context.size > 1:
+            from mpidl.sync.synchronous.allreduce.masked import MaskedSum
+
+            return MaskedSum(self.group)
+        return compressor
 
     @property
     def by_node_obstacle(self) -> str:
