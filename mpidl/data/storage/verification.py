@@ -1,15 +1,16 @@
-"""Verifies whole shards that have no block checksums, and records the progress for later jobs."""
+"""Decides when checksums are verified, and verifies whole shards that have no block checksums."""
 
 from __future__ import annotations
 
 import hashlib
 import os
 from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
 from mpidl.comm import phases
-from mpidl.data.schema.manifest import Shard, has_shard_digest
+from mpidl.data.schema.manifest import Manifest, Shard, has_shard_digest
 from mpidl.data.storage.shard_checks import Stamp, find_shard_damage, verify_shard
 from mpidl.data.storage.staged_copy import raise_if_canceled
 from mpidl.errors import DataError, UnreadableError
@@ -40,6 +41,56 @@ class ChecksumPolicy(NamedTuple):
     folder: Path | None = None
     on_first_read: bool = False
     min_shards: int = 0
+
+
+class ChecksumMode(Enum):
+    """When a reader compares the shards with their checksums."""
+
+    NEVER = auto()
+    AT_OPENING = auto()
+    BY_BLOCK = auto()  # each block when it is first read
+    # For large datasets without block checksums:
+    RECORDED = auto()  # at opening, except for the shards that an earlier job has verified
+    BY_SHARD = auto()  # each shard when it is first read, with the same exception
+    IN_JOB = auto()  # a login node checks only the sizes
+
+
+class DatasetOpening(NamedTuple):
+    """The circumstances in which a dataset is opened.
+
+    Attributes:
+        is_job: False on a login node, where `submit` only checks the dataset.
+        has_many_files: Whether each rank has too many files to open them all at once.
+        eager_bytes: The size up to which hashing a whole dataset is quick.
+    """
+
+    ranks: int
+    is_job: bool
+    has_many_files: bool
+    uses_mpio: bool
+    eager_bytes: int
+
+
+def choose_checksum_mode(
+    manifest: Manifest, policy: ChecksumPolicy | None, opening: DatasetOpening
+) -> ChecksumMode:
+    """Return when to verify a dataset that must be verified."""
+    shards = manifest.shards
+    if all(shard.index for shard in shards):  # they have block checksums
+        limit = opening.eager_bytes
+        if policy is not None:
+            limit = min(limit, policy.min_bytes)
+        if opening.has_many_files or sum(shard.bytes for shard in shards) > limit:
+            return ChecksumMode.BY_BLOCK
+        return ChecksumMode.AT_OPENING
+    if policy is None or manifest.samples * manifest.sample_bytes <= policy.min_bytes:
+        return ChecksumMode.AT_OPENING
+    if not opening.is_job and policy.folder is not None:  # signed datasets have no such folder
+        return ChecksumMode.IN_JOB
+    has_enough = opening.ranks == 1 or len(shards) >= max(opening.ranks, policy.min_shards)
+    if policy.on_first_read and has_enough and not opening.uses_mpio:
+        return ChecksumMode.BY_SHARD
+    return ChecksumMode.RECORDED
 
 
 class ShardVerifier:
