@@ -252,4 +252,7 @@ mpidl.torch.backend>mpidl.patches: untraced
     "0.9.0": """
 mpidl.collectives>mpidl.comm: watchdog
 """,
+    "0.13.0": """
+mpidl.train.step.parts: results>execution update>execution
+""",
 }

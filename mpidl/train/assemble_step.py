@@ -104,9 +104,9 @@ def build_standard_step(
         step = DividedStep(*components, division, options, pieces.observers)
     else:
         if pieces.are_queued:
-            from mpidl.train.step.device_step import QueuedModelResults
+            from mpidl.train.step.device_step import QueuedModelExecutor
 
-            parts = replace(parts, results=QueuedModelResults)
+            parts = replace(parts, executor=QueuedModelExecutor)
         step = TrainingStep(*components, context, options, pieces.observers, _parts=parts)
     step.shared.python.add_loss(chosen)
     return AssembledStep(step, evaluator, rate)
@@ -116,7 +116,7 @@ def build_custom_step(config: Config, pieces: StepPieces) -> AssembledStep:
     """Build the step and the evaluator of a module with `training_step`. Collective."""
     from mpidl.modeling.custom.batches import BatchSource
     from mpidl.modeling.custom.build import step_layer
-    from mpidl.train.step.custom.device import QueuedCustomResults
+    from mpidl.train.step.custom.device import QueuedCustomExecutor
     from mpidl.train.step.custom.engine import CustomPasses
     from mpidl.train.step.custom.evaluation import describe_run, open_step_evaluator
     from mpidl.train.step.custom.probe import SplitProbe
@@ -130,7 +130,7 @@ def build_custom_step(config: Config, pieces: StepPieces) -> AssembledStep:
     rate, parts = _choose_update(config, pieces, evaluator)
     parts = replace(parts, passes=partial(CustomPasses, position=position))
     if pieces.are_queued:
-        parts = replace(parts, results=QueuedCustomResults)
+        parts = replace(parts, executor=QueuedCustomExecutor)
     no_loss: Any = None
     components = (inputs.model, no_loss, pieces.strategy, pieces.optimizer)
     step = TrainingStep(*components, context, pieces.options, pieces.observers, _parts=parts)

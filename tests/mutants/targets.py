@@ -36,7 +36,8 @@ TARGETS = [
         "train/test_missing_targets.py",
     ),
     _group(
-        "train/loop train/timetable train/state/saver train/state/restorer checkpoint/retention",
+        "train/loop train/timetable train/state/saver train/state/best train/state/output_folder "
+        "train/state/restorer checkpoint/retention",
         "train/state train/test_timetable.py train/test_trainer.py train/test_going_on.py "
         "train/test_endurance.py train/test_resume_choice.py train/test_checkpoint_policy.py "
         "train/observers/test_callbacks.py checkpoint/test_checkpoint.py "

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from mpidl.train.step.device_step import QueuedModelResults
+from mpidl.train.step.device_step import QueuedModelExecutor
 from mpidl.train.step.engine import StepParts, TrainingStep
 
-queued_step = partial(TrainingStep, _parts=StepParts(results=QueuedModelResults))
+queued_step = partial(TrainingStep, _parts=StepParts(executor=QueuedModelExecutor))

@@ -1,16 +1,14 @@
-"""Prepares the output directory of a run, writes its checkpoints, and resumes from them."""
+"""Writes the checkpoints of a run, and resumes from them."""
 
 from __future__ import annotations
 
 import dataclasses
-import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import count
 from pathlib import Path
 from typing import Any, get_args
 
@@ -20,16 +18,8 @@ from msgspec.structs import replace as replace_fields
 
 import mpidl
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.checkpoint.retention import (
-    PROVISIONAL,
-    SCHEDULED_BEST,
-    is_only_provisional,
-    link_final_as_best,
-    warn_if_best_is_lost,
-)
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
@@ -55,7 +45,6 @@ from mpidl.files.outages import (
     retrying,
 )
 from mpidl.log import logger
-from mpidl.messages import MessageText, Option, SettingName
 from mpidl.modeling.python_state import (
     SECTION,
     forget_initial_values,
@@ -63,98 +52,23 @@ from mpidl.modeling.python_state import (
     load_python_state,
 )
 from mpidl.optim import RunState, Stateful
-from mpidl.report.stored import RESULT_FILES
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.optimization.build import Rates
+from mpidl.train.state.best import BestCheckpoint
 from mpidl.train.state.changes import list_changed_values, record_changes, settings_to_store
 from mpidl.train.state.facts import record_data_facts, record_module_call
 from mpidl.train.state.former_release import FormerRelease
+from mpidl.train.state.output_folder import prepare_folder
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
 from mpidl.train.step.skips import SkippedUpdates
 from mpidl.usercode.code import SHIPPED, is_code
 from mpidl.usercode.copies import keep_earlier_copy, write_copies
 from mpidl.usercode.stored_models import StoredModel, find_pretrained_names, store_models
-
-
-def prepare_folder(output: Path, overwrite: bool) -> None:
-    """Prepare the output directory for a new run. Not collective.
-
-    Args:
-        overwrite: Delete the files of an earlier run.
-
-    Raises:
-        ConfigError: The directory has checkpoints of an earlier run, and `overwrite` is False.
-    """
-    folder = output / "checkpoints"
-    existing = ckpt.list_checkpoints(folder)
-    for pattern in (ckpt.BEST, SCHEDULED_BEST, "*.superseded*", "*.bad*"):
-        existing += sorted(folder.glob(pattern))
-    if len(existing) == 1 and not overwrite and is_only_provisional(folder):
-        _keep_provisional(existing.pop())
-    if existing and not overwrite:
-        newest = ckpt.step_in_name(existing[0]) >= 0
-        resume = Option("--resume") if newest else Option("--resume-from", str(existing[0]))
-        raise ConfigError(
-            "this directory already holds the checkpoints of an earlier run",
-            file=output,
-            remedy=MessageText(
-                "resume it with ",
-                resume,
-                ", delete them with ",
-                Option("--overwrite"),
-                ", or choose another ",
-                SettingName("train.output"),
-            ),
-        )
-    if not overwrite:
-        _keep_metrics(output)
-    patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS, PROVISIONAL)
-    old = (path for pattern in patterns for path in folder.glob(pattern))
-    results = (output / name for name in (METRICS, *RESULT_FILES))
-    for path in (*existing, *old, *results):
-        path.unlink(missing_ok=True)
-    if existing:  # a new run, also for the trackers
-        shutil.rmtree(output / "trackers", ignore_errors=True)
-    if overwrite:
-        ckpt.forget_attempts(folder)
-    for path in (output / "tensorboard").glob("events.*"):
-        path.unlink()
-    folder.mkdir(parents=True, exist_ok=True)
-
-
-def _keep_provisional(checkpoint: Path) -> None:
-    """Move aside the checkpoint of a job that has ended before its first result, and warn."""
-    folder = checkpoint.parent
-    target = _find_free_name(folder.with_name("interrupted"))
-    target.mkdir()
-    for path in (checkpoint, *folder.glob("*.h5.sig"), *folder.glob(frozen.PATTERN)):
-        path.replace(target / path.name)
-    logger.warning(
-        "starting a new run; the earlier job has ended before its first result, and "
-        f"--resume-from {target / checkpoint.name} continues it"
-    )
-
-
-def _find_free_name(path: Path) -> Path:
-    names = (path.with_stem(f"{path.stem}-{number}") for number in count(1))
-    return next(name for name in names if not name.exists())
-
-
-def _keep_metrics(output: Path) -> None:
-    """Rename the metrics of an earlier job that has left no checkpoint, and log a warning."""
-    path = output / METRICS
-    if not (path.is_file() and path.stat().st_size):
-        return
-    kept = path.rename(_find_free_name(path))
-    logger.warning(
-        f"{output} has no checkpoint, so the run starts over at step 0. An earlier job has ended "
-        f"before it saved, or its checkpoints were deleted; its metrics are kept as {kept.name}"
-    )
 
 
 class Saver:
@@ -205,8 +119,7 @@ class Saver:
         self._origins: tuple[JobOrigin, ...] = ()  # of the jobs before
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
         self._new_code: dict[str, str] = {}  # for `origin`
-        self._is_proven = False
-        self._has_lost_best = False
+        self._trusts_checkpoint = False
         self._opened_files: dict[str, str] = {}
         self._pretrained: dict[str, StoredModel] = {}
         self._uses_chat_template: bool | None = None
@@ -229,6 +142,7 @@ class Saver:
             self._background,
         )
         self.files.streamed = is_sharded
+        self._best = BestCheckpoint(config, context, parts, self.files)
         self._constants = parts.step.shared.python.constants
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
@@ -343,58 +257,17 @@ class Saver:
             logger.status(f"changed at step {at.step}: {change.describe()}")
         if origin is not None:
             self._current = (at.step, at.evaluated)
-            self._begin_run(partial(self._complete_best, at), snapshots[0].meta)
+            self._begin_run(partial(self._best.complete, at), snapshots[0].meta)
             self.check_best(at)
         return at, state
 
-    def _complete_best(self, at: Position) -> None:
-        """Link the resumed checkpoint as best.h5 if the previous job ended before linking it."""
-        last, saved = at.last, self.files.saved
-        if last is None or saved is None or last.score != at.best_score or at.evaluated != at.step:
-            return
-        if ckpt.read_best_score(self.files.folder) != at.best_score or (
-            self._is_eligible(at, self._parts.steps) and self._wins_tie(last.loss)
-        ):
-            ckpt.link_best(saved)
-
     def check_best(self, at: Position) -> None:
         """Log one warning if best.h5 has been deleted. Not collective."""
-        if self.context.is_root and self.files.saved and not self._has_lost_best:
-            self._has_lost_best = warn_if_best_is_lost(self.files.saved, at.best_score)
+        self._best.warn_if_lost(at)
 
     def select_final(self, at: Position) -> None:
         """Link the last checkpoint as best.h5 if its unscheduled evaluation is the best."""
-        last = at.last
-        saved = self.files.saved
-        is_unscheduled = at.evaluated == at.step and not self._parts.plan.validates_at(at.step)
-        if last is None or saved is None or not is_unscheduled:
-            return
-
-        @retrying
-        def link() -> None:
-            if at.best_score is None and not self.config.train.steps:
-                return  # without best.h5, commands use the last checkpoint
-            is_tied = last.score == at.best_score
-            if at.is_better(last.score, at.best_score) or (is_tied and self._wins_tie(last.loss)):
-                link_final_as_best(saved)
-
-        self.context.on_root(link, "selecting best.h5")
-
-    def _is_eligible(self, at: Position, steps: int) -> bool:
-        """Check whether a checkpoint at this position may become best.h5."""
-        is_scheduled = self.config.train.validates_at(at.step, steps)
-        return at.evaluated == at.step and not at.warming and is_scheduled
-
-    def _wins_tie(self, loss: float) -> bool:
-        """Return whether a checkpoint with the same score as best.h5 wins by a lower loss.
-
-        On a small validation set the accuracy saturates long before the model has converged. Not
-        collective.
-        """
-        if not self.config.data.validation:
-            return False
-        best_loss = ckpt.read_best_score(self.files.folder, lambda loss, metrics: loss)
-        return best_loss is not None and loss < best_loss
+        self._best.select_final(at)
 
     def restore_snapshots(
         self, snapshots: Sequence[ckpt.Snapshot], file: Path | None = None
@@ -445,18 +318,18 @@ class Saver:
             )
 
     @contextmanager
-    def refusing(self) -> Iterator[None]:
+    def discounting_config_errors(self) -> Iterator[None]:
         """Do not count a resume as a failed restart if the `with` block rejects its settings."""
         try:
             yield
         except ConfigError:
-            self.proven()
+            self.trust_checkpoint()
             raise
 
-    def excuse(self, error: BaseException) -> None:
-        """Count no error number against the checkpoint, and no outage as a crash."""
+    def discount_io_error(self, error: BaseException) -> None:
+        """Count no I/O error as a failed restart, and no outage as a crash."""
         if find_errno(error):
-            self.proven()
+            self.trust_checkpoint()
         if outage_code(error):
             self._reset_crash_count()
 
@@ -538,14 +411,10 @@ class Saver:
         step, last = position.step, position.last
         self.check_best(position)
         self._restore_frozen()
-        best, saved_position = False, position
-        if last is not None and self._is_eligible(position, steps):
-            best = position.is_better(last.score, position.best_score)
-            if last.score == position.best_score:
-                best = self.context.on_root(
-                    partial(self._wins_tie, last.loss), "reading best.h5", bool
-                )
-            saved_position = replace(position, best_score=last.score) if best else position
+        best = self._best.is_beaten(position, steps)
+        saved_position = position
+        if best and last is not None:
+            saved_position = replace(position, best_score=last.score)
         snapshot = self._copy_if_needed(
             self._without_frozen(self.select(saved_position, steps, state))
         )
@@ -609,15 +478,15 @@ class Saver:
                 with suppress(MpidlError):  # the first error is the cause
                     self.files.finish()
                 self._reset_crash_count()
-            self.excuse(error)
+            self.discount_io_error(error)
             if isinstance(error, (ConfigError, PlatformError, UnreadableError)):
-                self.proven()  # it is not the checkpoint that is bad
+                self.trust_checkpoint()  # it is not the checkpoint that is bad
             raise
         except OSError as error:
-            self.excuse(error)
+            self.discount_io_error(error)
             raise
         self.files.finish()
-        self.proven()
+        self.trust_checkpoint()
         self._reset_crash_count()
 
     @contextmanager
@@ -640,7 +509,7 @@ class Saver:
                     save()
                     logger.status(f"saving step {position.step}; a resume repeats the evaluation")
             if not isinstance(error, NumericsError):
-                self.proven()  # it is not the checkpoint that is bad
+                self.trust_checkpoint()  # it is not the checkpoint that is bad
             raise
 
     def _reset_crash_count(self) -> None:
@@ -648,11 +517,20 @@ class Saver:
         if self.context.is_root and not has_lost_lock(self.output):
             ckpt.forget_attempts(self.files.folder)
 
-    def proven(self) -> None:
-        """Reset the count of failed restarts after the run has made progress. Not collective."""
-        if self.context.is_root and not self._is_proven:
-            self._is_proven = True
+    def trust_checkpoint(self) -> None:
+        """Reset the count of failed restarts from the resumed checkpoint. Not collective.
+
+        Too many failures make a run fall back to an earlier checkpoint. So call this after the run
+        has made progress, or if a failure has another cause.
+        """
+        if self.context.is_root and not self._trusts_checkpoint:
+            self._trusts_checkpoint = True
             ckpt.forget_restarts(self.files.folder)
+
+    # The names up to 0.12.0, which programs can reach through `Trainer.saver`
+    proven = trust_checkpoint
+    excuse = discount_io_error
+    refusing = discounting_config_errors
 
     def _meta(self, position: Position, steps: int) -> ckpt.Meta:
         metrics: dict[str, float] = {}

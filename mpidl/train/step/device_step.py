@@ -27,7 +27,7 @@ from mpidl.train.step.components import (
 from mpidl.train.step.device_update import SCALARS, DeviceOptimizerStep
 from mpidl.train.step.graphs import GraphCache, find_capture_obstacle, located
 from mpidl.train.step.parts.batch_passes import BatchPasses, ModelPasses
-from mpidl.train.step.parts.results import StepResults
+from mpidl.train.step.parts.execution import StepExecutor
 
 _COMPUTED = slice(2), slice(SCALARS - 1, SCALARS)  # scalars of the passes: loss, correct; present
 Staged = Sequence[MicroBatch | None]
@@ -46,7 +46,7 @@ def can_queue(ops: Ops, strategy: AnyStrategy, optimizer: Optimizer, options: St
     return isinstance(ops, DeviceOptimOps) and queues and is_allowed and not needs_host
 
 
-class QueuedResults(StepResults):
+class QueuedExecutor(StepExecutor):
     """Enqueues a step on the GPU, and reads its scalars later. Requires `can_queue`."""
 
     is_queued = True
@@ -61,7 +61,7 @@ class QueuedResults(StepResults):
         return self._device.read_gradient_factor()
 
 
-class QueuedModelResults(QueuedResults):
+class QueuedModelExecutor(QueuedExecutor):
     """Enqueues `ModelPasses`. Once shapes and buffers recur, a whole step is one CUDA graph.
 
     The scalars that observers of the passes receive contain only the sample count.

@@ -17,8 +17,8 @@ from mpidl.backend.cuda.optim import DeviceOptimOps
 from mpidl.backend.kernels import codes
 from mpidl.sync import StepScalars, SynchronousStrategy
 from mpidl.train.step.components import StepComponents
+from mpidl.train.step.parts.execution import copy_flags
 from mpidl.train.step.parts.failures import StepFailures
-from mpidl.train.step.parts.results import copy_flags
 
 SCALARS = StepScalars.NUMBER
 _HELD = codes("HELD")

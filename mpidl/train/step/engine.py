@@ -1,13 +1,22 @@
 """The training step: forward pass, loss, backward pass, gradient synchronization, update.
 
-`TrainingStep` combines three parts (`StepParts`). A new variant is a new part, not a subclass.
+On a CPU, `TrainingStep.run` makes these calls. Each level works on a smaller unit:
 
-* How passes are run: `ModelPasses` (a model and a loss), `CustomPasses` (a module's
-  `training_step`) or `PipelinePasses` (model parallelism).
-* How the update is applied: `SingleUpdate` (one optimizer on the flat buffer) or `PhasedUpdate` (a
-  module's own optimizers).
-* How results are read: `ImmediateResults`, or one step late from a GPU (`QueuedModelResults`,
-  `QueuedCustomResults`).
+1. `SingleUpdate.take` (parts/execution.py) handles a batch, with one update.
+2. `ImmediateExecutor.take` runs that update: first 3, and then 5.
+3. `ModelPasses.run_passes` (parts/batch_passes.py) adds the gradients of this rank's micro-batches.
+4. `MicroBatchRunner.run` (passes.py) calls `Model.forward`, the loss and the backward pass for one
+   micro-batch, or replays their recorded kernel calls.
+5. `OptimizerStep.run` (optimizer_step.py) lets the strategy sum the gradients over the ranks, and
+   calls the optimizer.
+
+`StepParts` selects the classes of levels 1 to 3. A new variant is a new part, not a subclass.
+
+* Update: `PhasedUpdate` makes one update for each of a module's own optimizers.
+* Executor: `QueuedModelExecutor` and `QueuedCustomExecutor` enqueue the step on a GPU, and the host
+  reads its results one step later.
+* Passes: `CustomPasses` calls a module's `training_step`, and `PipelinePasses` runs a
+  model-parallel schedule.
 """
 
 from __future__ import annotations
@@ -29,8 +38,12 @@ from mpidl.train.step.components import StepBatch as StepBatch
 from mpidl.train.step.components import StepOptions as StepOptions
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.parts.batch_passes import BatchPasses, ModelPasses
-from mpidl.train.step.parts.results import ImmediateResults, StepResults
-from mpidl.train.step.parts.update import SingleUpdate, StepUpdate
+from mpidl.train.step.parts.execution import (
+    ImmediateExecutor,
+    SingleUpdate,
+    StepExecutor,
+    StepUpdate,
+)
 from mpidl.train.step.shared_state import SharedState
 
 if TYPE_CHECKING:
@@ -42,8 +55,8 @@ class StepParts:
     """The constructors of the three parts of a `TrainingStep`."""
 
     passes: Callable[[StepComponents, StepOptions], BatchPasses] = ModelPasses
-    update: Callable[[StepResults], StepUpdate] = SingleUpdate
-    results: type[StepResults] = ImmediateResults
+    update: Callable[[StepExecutor], StepUpdate] = SingleUpdate
+    executor: type[StepExecutor] = ImmediateExecutor
 
 
 class TrainingStep:
@@ -108,7 +121,7 @@ class TrainingStep:
         self.dynamic = DynamicParameters(strategy, optimizer, private=options.private is not None)
         self.through = options.through or model
         strategy.optimizer = optimizer
-        if parts.results.is_queued:
+        if parts.executor.is_queued:
             self.is_queued = True
             # With dynamic loss scaling, the next step needs the new scale.
             self.lag = int(options.ahead and not self.scaler.dynamic)
@@ -120,8 +133,8 @@ class TrainingStep:
         options = self._options_of_parts
         # A reference cycle would keep the model's memory until the next garbage collection.
         self._passes = parts.passes(weakref.proxy(self), options)
-        self._results_part = parts.results(self._passes, options)
-        self._update_part = parts.update(self._results_part)
+        self._executor_part = parts.executor(self._passes, options)
+        self._update_part = parts.update(self._executor_part)
 
     def __copy__(self) -> Self:
         """Return a step with the same components, which may outlive this one."""
@@ -180,7 +193,7 @@ class TrainingStep:
 
     def defer_error(self, error: Exception | None, activity: str) -> None:
         """Raise an error on all ranks, at the latest when the step's result is read. Collective."""
-        self._results_part.defer_error(error, activity)
+        self._executor_part.defer_error(error, activity)
 
     def used_rate(self, lr: float) -> float:
         """Return the learning rate that the last step really used; `lr` is the scheduled rate."""
@@ -188,7 +201,7 @@ class TrainingStep:
 
     def read_gradient_factor(self) -> float:
         """Return the factor that the last update applied to gradients, but not to their buffer."""
-        return self._results_part.read_gradient_factor()
+        return self._executor_part.read_gradient_factor()
 
     @property
     def waits_in_passes(self) -> bool:

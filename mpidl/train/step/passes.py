@@ -42,7 +42,7 @@ class _Recorded:
     arrays: tuple[Array, Array]
 
 
-class TrainingPasses:
+class MicroBatchRunner:
     """Run the forward and backward pass of a micro-batch, eagerly or by replay.
 
     For a small model, launching the kernels one by one takes longer than running them. A replay

@@ -15,7 +15,7 @@ from mpidl.nn import CrossEntropy, Model, MSELoss
 from mpidl.nn.logits import padded_logits
 from mpidl.optim import SGD
 from mpidl.sync import StepScalars, SynchronousStrategy
-from mpidl.train.step.device_step import QueuedModelResults
+from mpidl.train.step.device_step import QueuedModelExecutor
 from mpidl.train.step.engine import StepBatch, StepOptions, StepParts, TrainingStep, make_room
 
 MOMENTUM = 0.9
@@ -141,7 +141,7 @@ class Session:
         self._loss = MSELoss(ops) if example.regression else CrossEntropy(ops)
         optimizer = SGD(model.parameters, ops, momentum=MOMENTUM)
         options = StepOptions(graphs=graphs)
-        parts = StepParts(results=QueuedModelResults) if ops.memory else StepParts()
+        parts = StepParts(executor=QueuedModelExecutor) if ops.memory else StepParts()
         strategy = Alone(model.parameters)
         self._step = TrainingStep(
             model, self._loss, strategy, optimizer, ONE, options, _parts=parts

@@ -18,7 +18,7 @@ from mpidl.nn import CrossEntropy, Model
 from mpidl.optim import SGD, AdamW
 from mpidl.options import Place
 from mpidl.sync import STRATEGIES, RunInfo, Strategy
-from mpidl.train.step.device_step import QueuedModelResults, can_queue
+from mpidl.train.step.device_step import QueuedModelExecutor, can_queue
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
 from tests.gpu.mock_cupy.counters import counted
 from tests.ranks.gpus import only_gpu
@@ -143,7 +143,7 @@ def test_a_step_of_zero_is_one_graph(
     from mpidl.backend.cupy_ops import CupyOps
 
     launched = []
-    launch = QueuedModelResults._launch
+    launch = QueuedModelExecutor._launch
     monkeypatch.setenv("MPIDL_NCCL", "1")
 
     def count(self: Any, *args: Any) -> None:
@@ -151,7 +151,7 @@ def test_a_step_of_zero_is_one_graph(
             launch(self, *args)
         launched.append((asked.graphs, asked.launches))
 
-    monkeypatch.setattr(QueuedModelResults, "_launch", count)
+    monkeypatch.setattr(QueuedModelExecutor, "_launch", count)
     settings = {"stage": stage}
     wanted, _ = train(context, NumpyOps(), "zero", settings, 2)
     got, _ = train(context, CupyOps(context.rank + 1), "zero", settings, 2)

@@ -7,7 +7,7 @@ from mpidl import nn
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn.layers.conv import MaxPoolND
 from mpidl.nn.logits import padded_logits
-from mpidl.train.step.passes import TrainingPasses
+from mpidl.train.step.passes import MicroBatchRunner
 from tests.gpu.mock_cupy.counters import counted
 
 pytestmark = pytest.mark.slow
@@ -107,7 +107,7 @@ def test_padded_logits_equal_the_cpu(gpu_ops, tied, bias, options):
         model.parameters.initialize(0)
         loss = nn.CrossEntropy(ops, **options)
         x, labels = (ops.to_device(rng.integers(low, 261, (3, 5))) for low in (0, -1))
-        total = TrainingPasses(model, loss).run(x, labels, 3, None).total
+        total = MicroBatchRunner(model, loss).run(x, labels, 3, None).total
         with padded_logits(model, loss, labels, overwrite=False):
             logits = model.forward(x)[0]
             assert loss(logits, labels, 3).total == pytest.approx(total)
@@ -121,7 +121,7 @@ def test_padded_logits_equal_the_cpu(gpu_ops, tied, bias, options):
 
 def test_a_loss_with_channel_weights_is_captured(gpu_ops):
     model = nn.Model([nn.Dense(3)], (4,), gpu_ops)
-    passes = TrainingPasses(model, nn.MSELoss(gpu_ops, weights=(1.0, 2.0, 0.5)), graphs=True)
+    passes = MicroBatchRunner(model, nn.MSELoss(gpu_ops, weights=(1.0, 2.0, 0.5)), graphs=True)
     x, y = (gpu_ops.to_device(np.ones((2, size), np.float32)) for size in (4, 3))
     totals = [passes.run(x, y, 2, None).total for _ in range(3)]
     assert len(passes.cache.graphs) == 1 and totals == pytest.approx([2 * 3.5 / 3] * 3)

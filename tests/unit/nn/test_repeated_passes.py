@@ -14,7 +14,7 @@ from mpidl.nn.layers.containers import as_layer
 from mpidl.nn.layers.embedding import ClassToken, PositionalEmbedding
 from mpidl.nn.layers.reshape import Pick
 from mpidl.nn.model import constant_weights
-from mpidl.train.step.passes import TrainingPasses
+from mpidl.train.step.passes import MicroBatchRunner
 from tests.support.models.layers import LAYERS
 
 pytestmark = pytest.mark.ci
@@ -141,8 +141,8 @@ def test_the_memory_of_inference_does_not_grow_with_depth():
 def test_sequence_models_are_replayed_exactly(make, rng):
     model = build(make)
     plain = build(make)
-    replayed = TrainingPasses(model, nn.CrossEntropy(model.ops), graphs=True)
-    eager = TrainingPasses(plain, nn.CrossEntropy(plain.ops))
+    replayed = MicroBatchRunner(model, nn.CrossEntropy(model.ops), graphs=True)
+    eager = MicroBatchRunner(plain, nn.CrossEntropy(plain.ops))
     x = draw(model, rng)
     y = np.zeros((len(x), *model.output_shape[:-1]), np.int64)
     for step in range(4):
@@ -172,7 +172,7 @@ def test_every_layer_works_in_pooled_memory_and_in_replays(use_c, rng, monkeypat
             for _ in range(2)
         )
         plain.ops.folds_norms = False
-        passes = [TrainingPasses(m, nn.MSELoss(m.ops), graphs=m is model) for m in (model, plain)]
+        passes = [MicroBatchRunner(m, nn.MSELoss(m.ops), graphs=m is model) for m in (model, plain)]
         x = draw(model, rng)
         y = np.ones((len(x), *model.output_shape), np.float32)
         for _ in range(3):

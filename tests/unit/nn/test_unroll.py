@@ -11,7 +11,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ShapeError
 from mpidl.models import build_layers
 from mpidl.nn import Dense, FrameLoss, Model, MSELoss, RelativeL2Loss, Unrolled
-from mpidl.train.step.passes import TrainingPasses
+from mpidl.train.step.passes import MicroBatchRunner
 
 CASES = {
     "mlp": ((), 3, {"hidden": [8]}),
@@ -51,7 +51,7 @@ def test_gradients_are_those_of_finite_differences(
     start = flat.values.copy()
     flat.gradients[...] = np.nan
     ready: list[tuple[int, int]] = []
-    TrainingPasses(model, compare, through=unrolled).run(
+    MicroBatchRunner(model, compare, through=unrolled).run(
         x, targets, len(x), lambda low, high: ready.append((low, high))
     )
     layers = [layer for layer in model.ranges if layer is not None]
@@ -79,10 +79,10 @@ def test_one_step_is_a_plain_pass_bit_for_bit(name: str) -> None:
     for unroll in (False, True):
         model = make(name, 2, np.float32, input_gradient=unroll)
         x, targets = data(model, 1)
-        passes = TrainingPasses(model, MSELoss(model.ops))
+        passes = MicroBatchRunner(model, MSELoss(model.ops))
         if unroll:
             compare = FrameLoss(MSELoss(model.ops))
-            passes = TrainingPasses(model, compare, through=Unrolled(model, 1, 2))
+            passes = MicroBatchRunner(model, compare, through=Unrolled(model, 1, 2))
         result = passes.run(x, targets if unroll else targets[:, 0], 7, None)
         gradients.append(model.parameters.gradients.copy())
         totals.append(result.total)

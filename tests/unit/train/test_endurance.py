@@ -25,7 +25,7 @@ from mpidl.fault import clock
 from mpidl.observe.metrics import MetricsLog, read_metrics
 from mpidl.observe.progress import Progress
 from mpidl.train.evaluator import Evaluator
-from mpidl.train.state.saver import prepare_folder
+from mpidl.train.state.output_folder import prepare_folder
 from tests.support.training.callbacks import (
     assert_same_weights,
     newest,

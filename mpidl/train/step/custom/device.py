@@ -19,11 +19,11 @@ from mpidl.sync import StepScalars
 from mpidl.train.step.components import PendingResult, StepBatch, StepOptions
 from mpidl.train.step.custom.engine import CustomPasses
 from mpidl.train.step.custom.sums import DeviceTermReducer
-from mpidl.train.step.device_step import QueuedResults
+from mpidl.train.step.device_step import QueuedExecutor
 from mpidl.train.step.device_update import SCALARS
 
 
-class QueuedCustomResults(QueuedResults):
+class QueuedCustomExecutor(QueuedExecutor):
     """Enqueues `CustomPasses`, and reads their metrics together with the scalars of the step."""
 
     def __init__(self, passes: CustomPasses, options: StepOptions) -> None:

@@ -1,1 +1,1 @@
-"""The three parts of a `TrainingStep`: passes, update and results; see `engine.py`."""
+"""The three parts of a `TrainingStep`: update, executor and passes; see `engine.py`."""

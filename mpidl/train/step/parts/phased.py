@@ -19,7 +19,7 @@ from mpidl.train.optimization.module_optimizers import (
 )
 from mpidl.train.optimization.sharded import mirror_groups
 from mpidl.train.step.components import PendingResult, StepBatch
-from mpidl.train.step.parts.results import StepResults
+from mpidl.train.step.parts.execution import StepExecutor
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.optim import Evaluated
@@ -35,12 +35,12 @@ class PhasedUpdate:
     sharded counterpart of the module's only optimizer.
     """
 
-    def __init__(self, results: StepResults, optimizers: ModuleOptimizers) -> None:
-        optimizer = results.step.optimizer
+    def __init__(self, executor: StepExecutor, optimizers: ModuleOptimizers) -> None:
+        optimizer = executor.step.optimizer
         self._is_sharded = not isinstance(optimizer, GradientRecorder)
-        self.step = results.step
-        self._results = results
-        self._passes = results.passes
+        self.step = executor.step
+        self._executor = executor
+        self._passes = executor.passes
         self._optimizers = optimizers
         self._gradients = optimizer.gradients if isinstance(optimizer, GradientRecorder) else {}
         self._has_checked_monitors = False
@@ -102,7 +102,7 @@ class PhasedUpdate:
     ) -> ReportError | None:
         """Return what takes the errors of optimizers and schedulers; None raises each at once."""
         if is_late:
-            return self._results.defer_error
+            return self._executor.defer_error
         if self._passes.may_skip or self._passes.reuses_batch:  # further passes may follow
             return None
         return lambda error, activity: outcomes.append((error, activity))
@@ -144,7 +144,7 @@ class PhasedUpdate:
         self, batches: Iterator[StepBatch], step: int, flags: StepScalars | None = None
     ) -> PhaseResult:
         self._gradients.clear()
-        wait = self._results.take(batches, float(self._is_sharded), step, flags)
+        wait = self._executor.take(batches, float(self._is_sharded), step, flags)
         return cache(lambda: (wait(), self.step.terms))
 
     def _update_phase(

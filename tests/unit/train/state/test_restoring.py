@@ -128,7 +128,7 @@ def test_model_selection_starts_again_only_for_other_scores(saved):
             assert (at.step, at.highest) == (7, at.best_score)
             _, state = trainer.saver.restore()
             assert ("rate.best" in state.names()) == ("other" not in change)
-            trainer.saver.proven()
+            trainer.saver.trust_checkpoint()
 
 
 def test_the_newest_of_memory_and_files_is_resumed(tmp_path):

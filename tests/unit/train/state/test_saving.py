@@ -21,8 +21,9 @@ from mpidl.files.lock import LockFile
 from mpidl.log import route_messages
 from mpidl.storage import sealed
 from mpidl.task import Evaluation
+from mpidl.train.state.output_folder import prepare_folder
 from mpidl.train.state.position import Position
-from mpidl.train.state.saver import Saver, prepare_folder
+from mpidl.train.state.saver import Saver
 from tests.support.raising import raises
 from tests.support.security.keys import keys as keys
 from tests.support.training.saved_run import FOLDER, list_steps, prepared, train
@@ -75,7 +76,7 @@ def test_only_the_root_of_the_locking_job_resets_the_crash_counts(monkeypatch):
             assert bool(read_restarts(FOLDER).count) == bool(rank)
             assert read_attempts(FOLDER).count == (rank or is_lost)
             note_restart(FOLDER / "any")
-            saver.proven()  # is called in every step, and must leave the file system alone
+            saver.trust_checkpoint()  # runs in every step, and must leave the file system alone
             assert read_restarts(FOLDER).count
 
 

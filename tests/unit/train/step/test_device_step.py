@@ -13,7 +13,7 @@ from mpidl.errors import MpidlError, NumericsError
 from mpidl.nn import CrossEntropy, Dense, Dropout, Model
 from mpidl.optim import OPTIMIZERS, ParameterGroup
 from mpidl.sync import STRATEGIES, StepScalars
-from mpidl.train.step.device_step import QueuedModelResults, can_queue
+from mpidl.train.step.device_step import QueuedModelExecutor, can_queue
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
 from mpidl.train.step.parts.batch_passes import ModelPasses
 from tests.support.queued import queued_step
@@ -147,7 +147,7 @@ def test_an_error_on_the_host_is_raised_where_the_ranks_meet(gpu_ops: Any, conte
 
 
 @pytest.mark.parametrize(
-    ("part", "method"), [(QueuedModelResults, "_copy_micro_batch"), (ModelPasses, "run_pass")]
+    ("part", "method"), [(QueuedModelExecutor, "_copy_micro_batch"), (ModelPasses, "run_pass")]
 )
 def test_an_error_skips_the_all_reduce_if_ranks_wait_in_passes(
     gpu_ops, context, monkeypatch, part, method

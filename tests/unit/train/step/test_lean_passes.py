@@ -16,7 +16,7 @@ from mpidl.nn.torch.module import TorchModule  # noqa: E402
 from mpidl.optim import SGD  # noqa: E402
 from mpidl.sync import AllReduce  # noqa: E402
 from mpidl.train.step.engine import StepBatch, TrainingStep, passes_of  # noqa: E402
-from mpidl.train.step.passes import TrainingPasses  # noqa: E402
+from mpidl.train.step.passes import MicroBatchRunner  # noqa: E402
 
 RARE = 7  # samples of the only batch in which the module does something unusual
 
@@ -70,7 +70,7 @@ def train(use, context, loss=nn.MSELoss, precision="float32"):
 def test_both_passes_agree(use, context, monkeypatch, capsys):
     lean, is_lean = train(use, context)
     messages = capsys.readouterr().err
-    monkeypatch.setattr(TrainingPasses, "_find_lean_passes", lambda self: None)
+    monkeypatch.setattr(MicroBatchRunner, "_find_lean_passes", lambda self: None)
     assert is_lean and train(use, context) == (lean, False)
     assert capsys.readouterr().err == messages
 
@@ -101,7 +101,7 @@ def test_the_row_kernel_equals_numpy_and_rejects_other_ids(rng, count, width):
 def test_a_wrapped_forward_method_runs_in_every_pass():
     model = nn.Model([TorchModule(lambda: Net(""))], (3, 3, 2), NumpyOps())
     model.forward = mock.Mock(wraps=model.forward)
-    passes = TrainingPasses(model, nn.MSELoss(model.ops), graphs=False)
+    passes = MicroBatchRunner(model, nn.MSELoss(model.ops), graphs=False)
     for x in np.ones((3, 4, 3, 3, 2), np.float32):
         passes.run(x, x, len(x), None)
     assert model.forward.call_count == 3

@@ -31,7 +31,7 @@ from mpidl.nn import (
     Softmax,
 )
 from mpidl.optim import Adam
-from mpidl.train.step.passes import TrainingPasses
+from mpidl.train.step.passes import MicroBatchRunner
 
 MODELS: list[tuple[str, tuple[int, ...], dict[str, Any]]] = [
     ("cnn", (8, 8, 1), {"size": "tiny"}),
@@ -42,12 +42,12 @@ MODELS: list[tuple[str, tuple[int, ...], dict[str, Any]]] = [
 
 def train(
     ops: Any, which: int, *, graphs: bool, dtype: Any = np.float32
-) -> tuple[list[float], np.ndarray, TrainingPasses]:
+) -> tuple[list[float], np.ndarray, MicroBatchRunner]:
     name, shape, options = MODELS[which]
     model = Model(build_layers(name, shape, 10, options), shape, ops, compute_dtype=dtype)
     model.parameters.initialize(1)
     model.runtime.seed = 3
-    passes = TrainingPasses(model, CrossEntropy(ops), graphs=graphs)
+    passes = MicroBatchRunner(model, CrossEntropy(ops), graphs=graphs)
     optimizer, rng, space, losses = (
         Adam(model.parameters, ops),
         np.random.default_rng(0),
@@ -98,11 +98,11 @@ def test_graphs_are_for_devices_and_layers_that_can() -> None:
         capturable = False
 
     plain, fake = NumpyOps(), Fake()
-    assert not TrainingPasses(
+    assert not MicroBatchRunner(
         Model([Dense(3)], (4,), plain), CrossEntropy(plain), graphs=True
     ).graphs
-    assert TrainingPasses(Model([Dense(3)], (4,), fake), CrossEntropy(fake), graphs=True).graphs
-    assert not TrainingPasses(
+    assert MicroBatchRunner(Model([Dense(3)], (4,), fake), CrossEntropy(fake), graphs=True).graphs
+    assert not MicroBatchRunner(
         Model([Dense(8), Asking(2)], (4,), fake), CrossEntropy(fake), graphs=True
     ).graphs
 
@@ -129,7 +129,7 @@ def test_a_graph_is_only_for_samples_where_it_has_found_them(gpu_ops: Any) -> No
     for graphs in (False, True):
         model = Model([Dense(8, relu=True), Dense(3)], (5,), gpu_ops)
         model.parameters.initialize(1)
-        passes = TrainingPasses(model, CrossEntropy(gpu_ops), graphs=graphs)
+        passes = MicroBatchRunner(model, CrossEntropy(gpu_ops), graphs=graphs)
         for low in (0, 4) * 3:
             passes.run(x[low : low + 4], labels[low : low + 4], 4, None)
             gradients.append(gpu_ops.to_host(model.parameters.gradients).copy())
@@ -142,7 +142,7 @@ def test_a_pass_in_flight_is_not_overwritten_unnoticed_by_a_graph(gpu_ops: Any) 
     model = Model([Dense(8, relu=True), Dense(3)], (5,), gpu_ops)
     model.parameters.initialize(1)
     passes, rng = (
-        TrainingPasses(model, CrossEntropy(gpu_ops), graphs=True),
+        MicroBatchRunner(model, CrossEntropy(gpu_ops), graphs=True),
         np.random.default_rng(0),
     )
     x, other = (gpu_ops.to_device(rng.standard_normal((4, 5)).astype(np.float32)) for _ in range(2))
@@ -192,7 +192,7 @@ def run_passes(name: str, ops: NumpyOps, *, graphs: bool, loss: str = "cross_ent
     shape, layers = RECORDED[name]
     model = Model([make() for make in layers], shape, ops)
     model.parameters.initialize(1)
-    passes = TrainingPasses(model, LOSSES[loss](ops), graphs=graphs)
+    passes = MicroBatchRunner(model, LOSSES[loss](ops), graphs=graphs)
     rng, space, found = np.random.default_rng(0), ops.workspace(), []
     optimizer = Adam(model.parameters, ops)
     for step, count in enumerate([4, 4, 4, 4, 3, 4, 4, 4]):
@@ -233,7 +233,7 @@ def test_losses_of_numbers_are_recorded_too(loss: str) -> None:
 
 def test_a_layer_of_somebody_else_is_not_recorded() -> None:
     ops = NumpyOps()
-    assert not TrainingPasses(
+    assert not MicroBatchRunner(
         Model([Shifted(3)], (4,), ops), CrossEntropy(ops), graphs=True
     ).records
 
@@ -241,7 +241,7 @@ def test_a_layer_of_somebody_else_is_not_recorded() -> None:
 def test_a_pass_that_copies_its_arrays_is_not_recorded() -> None:
     ops, x = NumpyOps(), np.ones((2, 4), np.float32)
     model = Model([Dense(3)], (4,), ops)
-    passes, labels = TrainingPasses(model, CrossEntropy(ops), graphs=True), np.array([0, 0], "i4")
+    passes, labels = MicroBatchRunner(model, CrossEntropy(ops), graphs=True), np.array([0, 0], "i4")
     model.parameters.values[-3:] = 1, 0, 0
     assert [passes.run(x, labels, 2, None).correct for _ in range(4)] == [2] * 4
     labels[...] = 1
@@ -252,7 +252,7 @@ def test_a_pass_that_copies_its_arrays_is_not_recorded() -> None:
 def test_a_recorded_pass_still_refuses_a_label_without_a_class() -> None:
     ops, x = NumpyOps(), np.ones((2, 4), np.float32)
     model = Model([Dense(3)], (4,), ops)
-    passes, labels = TrainingPasses(model, CrossEntropy(ops), graphs=True), np.array([0, 1])
+    passes, labels = MicroBatchRunner(model, CrossEntropy(ops), graphs=True), np.array([0, 1])
     for _ in range(3):
         passes.run(x, labels, 2, None)
     labels[1] = 3

@@ -1,9 +1,9 @@
-"""The part of a training step that decides when the host reads the step's results.
+"""Executes a training step: its passes, the all-reduce and the optimizer's update.
 
 A few scalars (loss, sample count, error and stop flags) are summed together with the gradients.
 That is how an error or a signal on one rank reaches all ranks without an extra collective. The
 update depends on these sums, so it is controlled by the host if the host reads them at once
-(`ImmediateResults`), and otherwise by the GPU (`device_step.py`).
+(`ImmediateExecutor`), and otherwise by the GPU (`device_step.py`).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
+from typing import Protocol
 
 from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.train.step.components import PendingResult, StepBatch, StepOptions
@@ -20,7 +21,7 @@ from mpidl.train.step.parts.batch_passes import BatchPasses, SkippedStep
 Report = Callable[[int, StepScalars, float, int], None]
 
 
-class StepResults(ABC):
+class StepExecutor(ABC):
     """Runs the passes, the all-reduce and the step's optimizer once, and delivers the scalars."""
 
     is_queued = False
@@ -46,7 +47,7 @@ class StepResults(ABC):
         return 1.0
 
 
-class ImmediateResults(StepResults):
+class ImmediateExecutor(StepExecutor):
     """Waits for the all-reduce, and returns when the parameters are updated."""
 
     def __init__(self, passes: BatchPasses, options: StepOptions) -> None:
@@ -79,6 +80,7 @@ class ImmediateResults(StepResults):
     def _run(
         self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
     ) -> StepScalars:
+        """Compute the gradients, sum them and update, and then raise any rank's error."""
         if isinstance(self.step.strategy, AsynchronousStrategy):
             return self._optimizer_step.run(self.passes.compute(batches, step), lr)
         local = self.passes.compute_or_flag(batches, step)
@@ -87,6 +89,33 @@ class ImmediateResults(StepResults):
         sums = self._optimizer_step.run(local, lr)
         self.passes.failures.check(sums, local, step)
         return sums
+
+
+class StepUpdate(Protocol):
+    """Turns one batch into one or more optimizer updates."""
+
+    def take(
+        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
+    ) -> PendingResult:
+        """Train on the next batch, and return a function that waits for the result."""
+
+    def used_rate(self, lr: float) -> float:
+        """Return the learning rate that the last step used; `lr` is the scheduled rate."""
+
+
+class SingleUpdate:
+    """Updates the flat buffer once per batch, with the step's optimizer."""
+
+    def __init__(self, executor: StepExecutor) -> None:
+        self._executor = executor
+
+    def take(
+        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
+    ) -> PendingResult:
+        return self._executor.take(batches, lr, step, flags)
+
+    def used_rate(self, lr: float) -> float:
+        return lr
 
 
 def copy_flags(flags: StepScalars | None, local: StepScalars) -> None:
