@@ -399,7 +399,7 @@ class Strategy(ABC):
     def initialize(self, seed: int) -> None:
         """Initialize the parameters, independently of the number of ranks. Collective."""
         initialize_together(self.parameters, self.group, self.context, seed)
-        self.parameters._record_filling()
+        self.parameters._assignments.record_filling()
 
     def values(self) -> Array:
         """Return the full flat parameter buffer. Collective."""

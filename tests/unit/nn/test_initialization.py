@@ -1,9 +1,11 @@
 """Automatic initialization keeps what a program has set, and reports what it has forgotten."""
 
+from copy import copy
+
 import numpy as np
 import pytest
 
-from mpidl import create_ops, nn
+from mpidl import create_ops, nn, optim
 
 X = np.ones((2, 4), "f4")
 WARNING = "initialize_remaining"
@@ -47,6 +49,101 @@ def test_a_copy_of_an_uninitialized_model_is_initialized():
         model.parameters.assign(name, 0)
     model.parameters.refresh(train=True)
     assert_initial_except(model, "", 0)
+
+
+@pytest.mark.parametrize("frozen", [[], ["dense1"]])
+@pytest.mark.parametrize("layer", ["dense1", "batch_norm1", "dense2", "dense3"])
+def test_views_of_an_uninitialized_model_do_not_count_as_set(layer, frozen, capsys):
+    source, model = build(frozen=frozen).parameters, build(frozen=frozen)
+    for name in (*source.slots, *source.state_slots):
+        if name.startswith(layer):
+            model.parameters.assign(name, source.value(name))
+    model.parameters.refresh(train=True)
+    assert_initial_except(model, "", 0)
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("origin", ["assigned", "trained", "itself"])
+def test_a_view_of_intended_zeros_is_kept(origin):
+    source, model = build().parameters, build()
+    if origin == "assigned":
+        source.assign("dense3.weight", 0)
+    elif origin == "trained":
+        source.value("dense1.weight")[...] = 1
+    else:
+        source = model.parameters
+    model.parameters.assign("dense3.weight", source.value("dense3.weight"))
+    model.parameters.refresh(train=True)
+    assert_initial_except(model, "dense3.weight", 0)
+
+
+@pytest.mark.parametrize(
+    ("trunk", "is_frozen", "is_dead"),
+    [
+        (lambda: [nn.Dense(4, relu=True)], False, True),
+        (lambda: [nn.Dense(4), nn.BatchNorm(), nn.Dropout(0.1), nn.ReLU()], False, True),
+        (lambda: [nn.Dense(4, activation="tanh"), nn.Dense(4, activation="tanh")], False, True),
+        (lambda: [nn.Residual([nn.Dense(4, relu=True), nn.Dense(4)])], False, True),
+        (lambda: [nn.Dense(4, activation="sigmoid")], True, True),
+        (lambda: [nn.Dense(4, activation="tanh")], False, False),
+        (lambda: [nn.Dense(4, activation="sigmoid"), nn.ReLU()], False, False),
+        (lambda: [nn.Residual([nn.Dense(4)]), nn.ReLU()], False, False),
+        (lambda: [nn.Residual([nn.Dense(4, relu=True)])], True, False),
+    ],
+)
+def test_other_zeros_are_initialized_if_dead_and_otherwise_warn(trunk, is_frozen, is_dead, capsys):
+    model = build(nn.Sequential(trunk()), nn.Dense(3), nn.Dense(2), frozen=["seq*"] * is_frozen)
+    parameters = model.parameters
+    names = [name for name in parameters.slots | parameters.state_slots if name.startswith("seq")]
+    for name in names:
+        parameters.assign(name, 0)
+    parameters.refresh(train=True)
+    if is_dead:
+        assert_initial_except(model, "", 0)
+    assert any(parameters.value(name).any() for name in names) == is_dead
+    assert (WARNING in capsys.readouterr().err) != is_dead
+
+
+def draw_layers(rng, depth=0):
+    kinds = [
+        lambda: nn.Dense(4),
+        lambda: nn.Dense(4, activation=str(rng.choice(["relu", "tanh", "sigmoid", "gelu"]))),
+        nn.ReLU,
+        nn.LayerNorm,
+        nn.BatchNorm,
+        lambda: nn.Residual(draw_layers(rng, 1)),
+    ]
+    return [nn.Dense(4), *(rng.choice(kinds[: 6 - depth])() for _ in range(rng.integers(1, 4)))]
+
+
+def test_drawn_weights_that_are_called_dead_stay_zero_in_training(rng, capsys):
+    reported = 0
+    for _ in range(150):
+        model = build(*draw_layers(rng))
+        parameters = model.parameters
+        for name in parameters.slots:
+            if rng.random() < 0.4:
+                parameters.assign(name, float(name.endswith("bias")))
+        parameters.initialize_remaining(0)
+        optimizer = optim.Adam(parameters, model.ops)
+        for _ in range(5):
+            x, dy = rng.normal(size=(2, 6, 4)).astype("f4")
+            model.forward(x, train=True)[1](dy)
+            optimizer.step(0.1)
+        words = capsys.readouterr().err.replace(",", "").split()
+        dead = [name for name in parameters.slots if name in words]
+        assert not any(parameters.value(name).any() for name in dead), model
+        reported += bool(dead)
+    assert reported > 20
+
+
+def test_the_record_in_a_pickle_of_0_12_is_kept():
+    model = build()
+    model.parameters = parameters = copy(model.parameters)
+    unassigned = vars(parameters).pop("_assignments").unassigned
+    parameters._unassigned_names = unassigned - {"dense3.weight"}
+    parameters.refresh(train=True)
+    assert_initial_except(model, "dense3.weight", 0)
 
 
 def test_a_value_from_the_construction_is_not_the_programs():
