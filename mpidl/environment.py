@@ -86,7 +86,7 @@ class Variable:
         return value
 
 
-BACKENDS = ("auto", "numpy", "cupy", "torch", "torch-cpu")
+BACKENDS = ("auto", "numpy", "gpu", "cupy", "torch", "torch-cpu")
 BACKEND = Variable(
     "MPIDL_BACKEND",
     "auto",

@@ -242,11 +242,11 @@ def create_ops(name: str = "auto", *, tf32: bool = False) -> Ops:
     If the program has selected GPUs with CuPy, each rank keeps its GPU.
 
     Args:
-        name: "numpy", "cupy", or "auto" to use a GPU if there is one.
+        name: "numpy", "gpu" (or "cupy"), or "auto" to use a GPU if there is one.
         tf32: Run float32 matmuls in TF32 on tensor cores. Ignored on a CPU.
 
     Raises:
-        BackendError: On all ranks, if "cupy" is requested but unavailable on any rank.
+        BackendError: On all ranks, if a GPU is requested but unavailable on any rank.
 
     Example:
         >>> from mpidl import fleet

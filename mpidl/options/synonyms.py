@@ -142,7 +142,7 @@ VALUES = {
         "classification": "categorical multiclass binary",
         "language_model": "lm clm causal_lm text-generation",
     },
-    "backend.name": {"cupy": "cuda gpu", "numpy": "cpu"},
+    "backend.name": {"gpu": "cuda", "numpy": "cpu"},
 }
 _VALUE_NOTES = {"zero": "FSDP is sync.stage = 3"}
 _SECTIONS = {name.partition(".")[0] for name in SETTINGS}

@@ -46,6 +46,18 @@ def test_cupy_without_a_driver_falls_back_and_says_so_once_a_node(
     assert "try --gres" in caught.value.remedy and "backend.name = 'numpy'" in caught.value.remedy
 
 
+@pytest.mark.parametrize("name", ["gpu", "auto"])
+def test_gpu_takes_a_gpu_or_fails(name, gpu_ops, monkeypatch):
+    monkeypatch.setenv("MPIDL_BACKEND", "gpu")
+    monkeypatch.setenv("MPIDL_GPU_TRIALS", "off")
+    assert create_ops(name).name == "cupy"
+    monkeypatch.setattr(select, "_try_pytorch", lambda rank: ChosenBackend("torch"))
+    assert select.choose(name, pytorch=True).backend == "torch"
+    problem(monkeypatch, "no driver")
+    with raises(BackendError, "no driver", setting="backend.name"):
+        create_ops(name)
+
+
 def test_no_cupy_is_nothing_to_speak_of(monkeypatch: Any, capsys: Any) -> None:
     monkeypatch.setitem(sys.modules, "cupy", None)
     assert create_ops("auto").name == "numpy" and capsys.readouterr().err == ""
