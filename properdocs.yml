@@ -47,6 +47,7 @@ nav:
       - "Compatibility": reference/compatibility.md
       - "What mpidl changes in a process": reference/process.md
   - "Reference: mpi4py programs":
+      - "Recipes for simulations": reference/simulations.md
       - "Collectives and communicators": reference/collectives.md
       - "ShardWriter": reference/writer.md
       - "Loops with mpidl's layers": reference/fleet.md

@@ -168,7 +168,12 @@ def entry(package: str, name: str, value: Any) -> Iterator[str]:
 
 
 def members(owner: str, cls: type[Any]) -> Iterator[str]:
-    """Describe the declared methods and properties that a class adds to its public bases."""
+    """Describe the declared methods and properties that a class adds to its public bases.
+
+    Those with a docstring of one paragraph form a list, and the others follow under headings.
+    """
+    items: list[str] = []
+    sections: list[str] = []
     public = {name for names in public_names().values() for name in names}
     bases = [base for base in cls.__mro__[1:] if base.__name__ in public or not is_definition(base)]
     declared = members_of(cls) - members_of(cls, "kept_members")
@@ -181,10 +186,25 @@ def members(owner: str, cls: type[Any]) -> Iterator[str]:
             getter = getattr(member, "fget", None) or getattr(member, "func", None)
             function = getter or getattr(member, "__func__", member)
             if (inspect.isfunction(function) or name == "Options") and function.__doc__:
-                yield f"#### `{owner}.{name}`"
+                call = name if getter else signature(name, function, returns=name != "Options")
+                blocks = list(markdown(function.__doc__))
+                if len(blocks) == 1:
+                    items.append(list_item(f"{owner}.{call}", blocks[0]))
+                    continue
+                sections.append(f"#### `{owner}.{name}`")
                 if not getter:
-                    yield code(signature(name, function, returns=name != "Options"))
-                yield from markdown(function.__doc__)
+                    sections.append(code(call))
+                sections += blocks
+    if items:
+        yield "**Members:**"
+        yield "\n".join(items)
+    yield from sections
+
+
+def list_item(call: str, text: str) -> str:
+    """Return a member as an item of a list. Its signature breaks only after a comma."""
+    unbroken = re.sub(r"(?<!,) ", "\0", " ".join(call.split()))
+    return wrap(f"* `{unbroken}`: {text}", "  ").replace("\0", " ")
 
 
 def assignment(package: str, name: str) -> str:

@@ -53,9 +53,7 @@ def train(model: Model, reader: Reader, context: mpidl.Context, steps: int) -> N
     # 1. Parallel IO. The sampler assigns random blocks of the file to each rank, and the loader
     # reads only those. The global batches are the same on any number of ranks.
     window = WINDOW if len(reader) > WINDOW * GLOBAL_BATCH else None  # None caches all samples
-    sampler = LaneSampler(
-        len(reader), GLOBAL_BATCH, context.rank, context.size, window=window, order="blocks"
-    )
+    sampler = LaneSampler(len(reader), GLOBAL_BATCH, comm=context, window=window, order="blocks")
     loader = Loader(reader, sampler, comm=context)
     batches = (batch for epoch in itertools.count() for batch in loader.epoch(epoch))
 

@@ -2,6 +2,10 @@
 
 Concepts and the modules that own them:
 
+* The subpackages, in the order of use. `formats`, `tables` and `records` open foreign files as a
+  `Source` (`sources`). `prepare` writes shards and their manifest (`schema`), which `staging` can
+  copy to the nodes. A training reads them with `storage`, in the order that `loading` draws.
+  `custom` reads a user's dataset object instead.
 * Seeds of a user's samples, for runs and loops: `read_sample` in `custom/dataset.py`.
 * Samples from stored rows: windows, unpacking: `schema/views.py`.
 * Reading HDF5 arrays without HDF5; block checksums: `storage/arrays/stored_array.py`;

@@ -66,7 +66,7 @@ def surrogate(terminal):
 
 
 def plume(terminal):
-    block = find_block("docs/guide/mpi4py.md", "mpidl index data/plume")
+    block = find_block("docs/reference/simulations.md", "mpidl index data/plume")
     commands = block.text.partition("mpirun -n 2 mpidl train")[0]
     terminal.run(commands.replace("plume.py", shlex.quote(str(ROOT / "examples/toolkit/plume.py"))))
     return ["examples/toolkit/plume.toml"]

@@ -3,6 +3,7 @@
 import json
 import re
 
+import h5py
 import pytest
 
 from mpidl.errors import LOST
@@ -54,22 +55,38 @@ def test_one_rank_equals_two(terminal, settings, commands):
 
 
 @pytest.mark.slow
-@shows(SOLVER, "1024 samples", "epoch 20", "surrogate 0.", "diffusivity 0.", "after 20 epochs")
+@shows(SOLVER, "1024 samples", "epoch 20", "surrogate 0.", "diffusivity 0.", "trained 0 epochs")
 @checks(SOLVER, solver="def solve", simulate="manifest.samples", setup="job.threads")
-@checks(SOLVER, ring="mean_loss", use="rod =", invert="misfit", fleet="first_epoch")
+@checks(SOLVER, ring="mean_loss", use="rod =", invert="misfit", fleet="iterate_epochs")
 def test_from_a_solver_to_a_surrogate(terminal, solver, simulate, setup, ring, use, invert, fleet):
     terminal.save("solver.py", solver)
     terminal.python(simulate, ranks=2)
     terminal.python(setup, ring, ranks=2)
-    for epochs in (0, 20):
-        assert f"after {epochs} epochs" in terminal.python(setup, fleet, ranks=2)
+    for epochs in (20, 0):
+        assert f"trained {epochs} epochs" in terminal.python(setup, fleet, ranks=2)
     recovered = "assert abs(guess[0, 0] - 0.37) < 0.01"
     resumable = "surrogate = mpidl.load_model('runs/heat')"
     terminal.python(use, invert, recovered, resumable, invert, recovered)
 
 
 @pytest.mark.slow
-@checks(SOLVER, program="# a bug", shown="has ended")
+@pytest.mark.skipif(not h5py.get_config().mpi, reason="h5py is serial")
+@checks(SOLVER, opening='driver="mpio"', test="pytest.mark.mpi", command="--with-mpi")
+def test_the_rod_with_mpi_io_and_pytest_mpi(terminal, opening, test, command):
+    excerpts = "def solve", "manifest.samples", "job.threads", "mean_loss"
+    solver, simulate, setup, ring = (find_block(SOLVER, excerpt).text for excerpt in excerpts)
+    terminal.save("solver.py", solver)
+    expected = terminal.python(simulate, setup, ring, ranks=2)
+    shared = simulate.replace("direct=True", "shared=True")
+    setup = re.sub(r"reader = .*\n", terminal.text(opening), setup)
+    actual = terminal.python(shared, setup, ring, "assert reader.uses_mpi; reader.close()", ranks=2)
+    assert re.findall("epoch .*", actual) == re.findall("epoch .*", expected) != []
+    terminal.save("test_gradients.py", test)
+    assert terminal.run(command).count("1 passed") == 3
+
+
+@pytest.mark.slow
+@checks(PROBLEMS, program="one step fewer", shown="has ended")
 def test_a_rank_leaves_early(terminal, program, shown):
     terminal.save("early.py", program)
     terminal.assert_shown(shown, terminal.run("mpirun -n 2 python early.py", status=LOST))

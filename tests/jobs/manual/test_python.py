@@ -86,8 +86,8 @@ def test_fleet_loop(terminal, loop, resume, close):
 
 
 @pytest.mark.slow
-@shows("docs/guide/mpi4py.md", "relative error")
-@checks("docs/guide/mpi4py.md", command="in_situ.py")
+@shows("docs/reference/simulations.md", "relative error")
+@checks("docs/reference/simulations.md", command="in_situ.py")
 def test_in_situ_example(terminal, command):
     make_clone(terminal)
     error = float(re.search(r"relative error .*: (.*)", terminal.run(command))[1])

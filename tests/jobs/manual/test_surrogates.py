@@ -23,8 +23,8 @@ assert network.parameters.gradients.any()
     unroll="reversed(passes)",
     commands="mpidl predict",
 )
-@shows("docs/guide/mpi4py.md", "52 Pa/K")
-@checks("docs/guide/mpi4py.md", save="Conv1D", slopes="slopes =")
+@shows("docs/reference/simulations.md", "52 Pa/K")
+@checks("docs/reference/simulations.md", save="Conv1D", slopes="slopes =")
 def test_the_page(terminal, save, slopes, load, unroll, commands):
     pytest.importorskip("onnx")
     program = "\n".join(map(terminal.text, (save, slopes, load, unroll, CHECK)))
@@ -48,7 +48,7 @@ def test_the_c_program(terminal, export, source, build):
     prefix = Path(sys.prefix, "onnxruntime")
     if not prefix.exists():
         pytest.skip("needs scripts/setup.sh onnxruntime")
-    terminal.python(find_block("docs/guide/mpi4py.md", "Conv1D"))
+    terminal.python(find_block("docs/reference/simulations.md", "Conv1D"))
     terminal.run(export)
     terminal.save("solver.c", source)
     variables = f"export CONDA_PREFIX={prefix} ORT_DISABLE_TELEMETRY=1"

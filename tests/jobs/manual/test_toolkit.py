@@ -18,6 +18,7 @@ from tests.support.cluster.slurm import local_slurm, pass_time_limit
 from tests.support.data.simulations import read_dataset
 
 PAGE = "docs/guide/mpi4py.md"
+RECIPES = "docs/reference/simulations.md"
 EXAMPLES = ROOT / "examples/toolkit"
 # The first job stays in its 50th step until SLURM announces the time limit.
 PAUSE = """step += 1
@@ -80,10 +81,11 @@ def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_c
 
 
 @pytest.mark.slow
-@shows(PAGE, "55 predictions", "1,600 samples", "velocity: float64")
+@shows(PAGE, "1,600 samples")
+@shows(RECIPES, "55 predictions", "velocity: float64")
+@checks(PAGE, commits="saved = writer.resume()")
 @checks(
-    PAGE,
-    commits="saved = writer.resume()",
+    RECIPES,
     restart="reader.locate(",
     parts="writer.describe(",
     forecast="mpidl index data/plume",
@@ -120,7 +122,7 @@ def simulate_across_the_limit(terminal, submit, slurm_conf):
 
 
 @pytest.mark.slurm
-@checks(PAGE, submit="sbatch plume.sbatch")
+@checks(RECIPES, submit="sbatch plume.sbatch")
 def test_a_batch_script_simulates_and_trains(terminal, submit, slurm_conf):
     assert "done after 4 epoch" in simulate_across_the_limit(terminal, submit, slurm_conf)
 
@@ -136,9 +138,9 @@ def test_a_submitted_simulation_continues(terminal, submit, slurm_conf):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@shows(PAGE, "then viscosity", "calibrated viscosity 0")
+@shows(RECIPES, "then viscosity", "calibrated viscosity 0")
 @pytest.mark.slurm
-@checks(PAGE, array="--array 0-3", train="mpidl init data/sweep", calibrate="import draw_waves")
+@checks(RECIPES, array="--array 0-3", train="mpidl init data/sweep", calibrate="import draw_waves")
 def test_a_sweep_calibrates_a_parameter(terminal, array, train, calibrate, slurm_conf):
     copy_examples(terminal)
     terminal.env["SLURM_CONF"] = str(slurm_conf)
