@@ -117,6 +117,7 @@ def _normalized_as(field: Field, spec: FieldSpec) -> Field:
         )
     if field.statistics is None:
         return field
+    spec = spec.without_log()
     center = spec.center or spec.mean
     means = center if len(center) > 1 else ()
     stds = spec.std if len(spec.std) > 1 else ()

@@ -24,8 +24,12 @@ from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
 from mpidl.config.suggest.refine import are_small_tensors
 from mpidl.data.schema.manifest import Manifest
-from mpidl.errors import ConfigError, nearest
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import SurveyReader
+from mpidl.data.volumes import list_varying
+from mpidl.errors import ConfigError, MpidlError, nearest
 from mpidl.files.paths import expand_settings
+from mpidl.log import route_messages
 from mpidl.modeling.model_source import is_module, name_model
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.options import is_section
@@ -268,7 +272,24 @@ def choose_settings(
             return collect(train, test, wish, len(allowed_cores()), validation)
         return read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
 
-    return choose_by_axis_names(wish, inspect_data, partial(_complete, given, model), build)
+    tree = choose_by_axis_names(wish, inspect_data, partial(_complete, given, model), build)
+    may_choose = manifest is None and has_default(given.get("defaults"), "log_scales")
+    if may_choose and "log" not in data and not is_code(model) and _needs_log_scale(tree, train):
+        tree["data"]["log"] = AUTO
+    return tree
+
+
+def _needs_log_scale(tree: Tree, train: Sequence[Path]) -> bool:
+    """Return whether values spread over many decades, and no setting relies on their units."""
+    from mpidl.modeling.transforms.advice import name_wide_values
+
+    with suppress(MpidlError), route_messages(None):  # the run reports invalid settings and data
+        config = build(tree)
+        if is_code(config.loss.name) or config.task.best not in (AUTO, "loss"):
+            return False
+        with Mixture([SurveyReader(path, driver="posix", verify=False) for path in train]) as data:
+            return not list_varying(data.manifest.fields) and bool(name_wide_values(config, data))
+    return False
 
 
 def _complete(given: Tree, model: str, facts: Facts) -> Tree:

@@ -19,6 +19,7 @@ Split = Literal["validation", "test"]
 # `check` tests the strings: a pattern in these unions corrupts the memory of msgspec 0.22.
 Means = float | Annotated[tuple[float, ...], Meta(min_length=1)] | str
 Deviations = Rate | Annotated[tuple[Rate, ...], Meta(min_length=1)] | str
+Thresholds = dict[str, Annotated[float, Meta(ge=0, le=1e300)]]
 MAX_WORKERS = 1024
 WINDOW_BYTES = 1 << 30
 READ_BYTES = 9 << 20  # the mean is over 4 MiB even with a small read of labels for each large read
@@ -64,6 +65,10 @@ class DataConfig(Section, frozen=True):
             table gives one of these for each input or target by name, as in {z = "z.npy", t = 280}.
             Default: see data.normalize.
         std: Standard deviation for input normalization, in the forms of data.mean.
+        log: Log transform: the columns or fields, inputs or targets, that the model takes on a
+            logarithmic scale, as in ["qc", "rate"]. They may have zeros and both signs. A table
+            such as {qc = 1e-12} gives the magnitude below which the scale is linear. true takes
+            those that spread over many decades (docs/reference/models.md#logarithmic-scales).
         robust: Robust scaling of a table's numeric columns: subtract the median, divide by the
             interquartile range, and limit the result smoothly to 3. All fitted transforms also
             accept "auto" (docs/reference/models.md#fitted-transforms).
@@ -203,6 +208,7 @@ class DataConfig(Section, frozen=True):
     ignore_rare_gaps: bool | None = None
     spatial_axes: Literal["all", "maps"] | None = None
     use_groups: bool | None = None
+    log: bool | Literal["auto"] | tuple[str, ...] | Thresholds | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

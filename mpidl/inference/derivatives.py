@@ -94,6 +94,12 @@ class Linearization:
         self._logits: Floats | None = None
         if isinstance(units.task, ClassTask | Multilabel):
             self._logits = self._network.run(through, self._x).astype(np.float64)
+        self._log_slopes: Floats | None = None  # of the predictions, (points, channels)
+        if scale := units.task._target_log:
+            assert isinstance(units.task, Regression | Rollout)
+            mean, std = units.task.scales
+            outputs = self._network.run(through, self._x).reshape(-1, len(std))
+            self._log_slopes = scale.inverse_slope(outputs * std + mean)
 
     def pull(self, dy: Floats) -> Arrays:
         """Return the gradient of sum(dy * predictions) with respect to each input field."""
@@ -102,10 +108,12 @@ class Linearization:
             doutputs = _of_probabilities(task, self._logits, dy)
         else:
             doutputs = _of_values(task, dy)
+        if self._log_slopes is not None:
+            doutputs *= self._log_slopes
         doutputs = doutputs.reshape(len(dy), *self._through.output_shape)
         dx = self._network.pull(self._through, self._x, doutputs)
         if isinstance(task, Rollout):
-            gradients = _of_frames(task, dx)
+            gradients = _of_frames(task, self._units.impute(self._arrays), dx)
         elif task.spec.fitted.table:
             gradients = _of_table(task.spec, self._units.impute(self._arrays), dx)
         else:
@@ -269,6 +277,9 @@ def _of_fields(spec: InputSpec, arrays: Arrays, dx: Floats) -> Arrays:
     for field, shape, part in zip(spec.features, shapes, _split(dx, widths), strict=True):
         raw = arrays[field.name]
         gradient = part.reshape(len(dx), *shape) / field.std
+        if field.log:
+            values = field.to_model(spec.fill_gaps(field, arrays))
+            gradient *= field.log.slope(values).reshape(gradient.shape)
         if field.repeated_over:
             gradient = gradient.reshape(len(dx), -1, shape[-1]).sum(axis=1)
         gradient = field.from_model(gradient).reshape(raw.shape)
@@ -297,11 +308,15 @@ def _of_table(spec: InputSpec, arrays: Arrays, dx: Floats) -> Arrays:
         rises = abs(heights + 1e-9) < RAMP_HEIGHT / 2
         np.add.at(drows.T, columns, (dx[:, -len(columns) :] * slopes * rises).T)
     parts = _split(drows, [math.prod(field.shape) for field in spec.features])
-    pairs = zip(spec.features, parts, strict=True)
-    return {field.name: part.reshape(len(dx), *field.shape) for field, part in pairs}
+    gradients = {}
+    for field, part in zip(spec.features, parts, strict=True):
+        gradients[field.name] = part.reshape(len(dx), *field.shape)
+        if field.log:
+            gradients[field.name] *= field.log.slope(arrays[field.name])
+    return gradients
 
 
-def _of_frames(task: Rollout, dx: Floats) -> Arrays:
+def _of_frames(task: Rollout, arrays: Arrays, dx: Floats) -> Arrays:
     history = task.options.history
     shapes = {field.name: (len(dx), *field.shape) for field in task.spec.features}
     times = range(history), range(1), range(history, history + task.ahead)
@@ -316,5 +331,7 @@ def _of_frames(task: Rollout, dx: Floats) -> Arrays:
         for field, part in zip(fields, parts, strict=True):
             shape = shapes[field.spec.name]
             sources = field.frames(_number_elements(shape), task.grid)[:, steps.start : steps.stop]
-            gradients[field.spec.name] = _scatter(part, sources, shape)
+            scale = field.spec.log
+            slopes = scale.slope(arrays[field.spec.name].take(sources)) if scale else 1.0
+            gradients[field.spec.name] = _scatter(part * slopes, sources, shape)
     return gradients

@@ -33,7 +33,8 @@ def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
         return
     limits = np.finfo(np.float32)
     for field in task.spec.features if task.spec.task == "rollout" else task.spec.target.fields:
-        for mean, std in zip(field.mean, field.std, strict=False):
+        linear = field.without_log()
+        for mean, std in zip(linear.mean, linear.std, strict=False):
             step = max(abs(mean) * float(limits.eps) / 2, float(limits.smallest_subnormal))
             is_constant = std == 1 or std < 1e-14 * abs(mean)  # a std of 0 is stored as 1
             is_coarse = std < MIN_STEPS * step and not is_constant
@@ -104,7 +105,7 @@ class UnitConverter:
         ]
         self._target_scales: list[Array] = []
         self._target_shape = spec.target.shape
-        if isinstance(task, Regression):
+        if isinstance(task, Regression) and not task._target_log:
             label, *others = spec.target.fields
             if others or not _is_transposed(label):
                 self._target_scales = [self.ops.to_device(row[None]) for row in task.scales]
@@ -253,4 +254,4 @@ class UnitConverter:
         if "value" in predictions:
             return self.ops.to_device(predictions["value"])
         # The variables of a rollout stay joined along the channels, like several targets.
-        return self.ops.to_device(task._restore_outputs(host).astype(task.dtype))
+        return self.ops.to_device(task._to_data_units(host).astype(task.dtype))

@@ -81,7 +81,8 @@ def comparison_charts(runs: Sequence[RunFacts], labels: Sequence[str]) -> Iterat
     """
     metric = choose_ranking_metric(runs)
     rescaling = ("task.linear_path", "task.predict_change")
-    is_rescaled = metric == "rmse" and any(run.settings.get(k) for run in runs for k in rescaling)
+    is_rmse = metric in ("rmse", "log_rmse")
+    is_rescaled = is_rmse and any(run.settings.get(k) for run in runs for k in rescaling)
     for name in dict.fromkeys((metric,) if is_rescaled else ("loss", metric)):
         lines = []
         for number, (run, label) in enumerate(zip(runs, labels, strict=True)):

@@ -24,6 +24,7 @@ from mpidl.modeling.baselines.user_metrics import isolate_metrics
 from mpidl.modeling.history.leaks import Leak
 from mpidl.task import Evaluation, Task, format_metric, is_larger_better
 from mpidl.task.classification import Classification
+from mpidl.task.metrics import LOG_PREFIX, MEDIAN_ERROR
 from mpidl.task.variables import Quantity, list_quantities
 
 Verdict = Literal["beats", "ties", "loses", "undecided"]
@@ -55,6 +56,7 @@ def _choose_among(known: Collection[str], best: str, loss: str = "") -> str:
     wanted = [best, *_DEFAULT_METRICS]
     if loss in POOLED:
         wanted.insert(1, loss)
+    wanted += [LOG_PREFIX + name for name in wanted[1:]]
     return next((name for name in wanted if name in known), best)
 
 
@@ -139,9 +141,18 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         return replace((self.test or self).whole, limits=self.limits)
 
     @property
+    def _prefix(self) -> str:
+        """The start of the names of the metrics over all quantities."""
+        return LOG_PREFIX if any(quantity.is_log for quantity in self.quantities) else ""
+
+    def has_units(self, metric: str) -> bool:
+        """Return whether a metric over all quantities is in their units."""
+        return metric.removeprefix(self._prefix) in ("rmse", "mae")
+
+    @property
     def compared(self) -> list[Quantity]:
         """The quantities whose errors decide; empty if `metric` itself decides."""
-        if self.metric not in POOLED or len(self.quantities) < 2:
+        if self.metric.removeprefix(self._prefix) not in POOLED or len(self.quantities) < 2:
             return []
         # An error of 0, as of a constant level, has no ratio.
         return [q for q in self.quantities if all(b.metrics.get(q.key) for b in self.baselines)]
@@ -170,9 +181,9 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         keys = [quantity.key for quantity in self.quantities]
         limit = ROUNDING
         if len(keys) < 2:
-            keys = ["rmse"]
+            keys = [f"{self._prefix}rmse"]
             # The mean's relative error is the spread of the targets, divided by their magnitude.
-            limit /= min(1, max(mean.get("relative_l2", 1), 1 / MAX_OFFSET))
+            limit /= min(1, max(mean.get(f"{self._prefix}relative_l2", 1), 1 / MAX_OFFSET))
         pair = self.model, baseline.metrics
         return [k for k in keys if all(m.get(k, math.inf) < limit * mean.get(k, 0) for m in pair)]
 
@@ -387,7 +398,8 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             listed = ", ".join(f"{each.title} {self.format_score(each.metrics)}" for each in others)
             return f"{text} ({listed})" if others else text
         ratio = self.error(self.model) / self.error(rival.metrics)
-        text += f" rmse is {ratio:.3g} times as large (geometric mean over {len(compared)} targets)"
+        text += " log rmse" if self._prefix else " rmse"
+        text += f" is {ratio:.3g} times as large (geometric mean over {len(compared)} targets)"
         worse = [
             quantity.name
             for quantity in compared
@@ -400,7 +412,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     def format_score(self, metrics: Mapping[str, float]) -> str:
         """Return the value of `metric`, with its units if it has any."""
         value = format_metric(self.metric, metrics.get(self.metric, math.nan))
-        if self.metric in ("rmse", "mae") and self.quantities and not self.pools_units:
+        if self.has_units(self.metric) and self.quantities and not self.pools_units:
             return f"{value} {self.quantities[0].units}".rstrip()
         return value
 
@@ -446,6 +458,9 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         ]
         if len(final.quantities) > 1 and errors:
             lines.append(f"{'test ' if self.test else ''}rmse by target: {_list_some(errors)}")
+        if final._prefix and MEDIAN_ERROR in final.model:
+            percent = 100 * final.model[MEDIAN_ERROR]
+            lines.append(f"{'test ' if self.test else ''}median relative error: {percent:.3g} %")
         if final.baselines:
             label = "baseline" if final.verdict == "beats" else "note"
             lines.append(f"{'warning' if final.needs_warning else label}: {final.describe()}")

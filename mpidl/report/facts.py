@@ -179,7 +179,7 @@ def choose_ranking_metric(runs: Sequence[TrainingRun | RunFacts]) -> str:
     """Return one validation metric for all runs. A loss may have another scale in each run."""
     results = [run.best for run in runs if run.best]
     selecting = [run.metric for run in runs if run.best]
-    for name in (*sorted(selecting), "rmse"):
+    for name in (*sorted(selecting), "rmse", "log_rmse"):
         if name != "loss" and results and all(name in result for result in results):
             return name
     return next(iter(selecting), "loss")

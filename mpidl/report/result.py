@@ -74,7 +74,7 @@ def _label_metrics(comparison: BaselineComparison) -> dict[str, str]:
         labels[quantity.key] = f"rmse of {quantity.name}{units}"
     overall = [name for name in comparison.model if "[" not in name]
     for name in dict.fromkeys((comparison.metric, *overall)):
-        if name not in ("rmse", "mae"):
+        if not comparison.has_units(name):
             labels.setdefault(name, name.replace("_", " "))
         elif not comparison.pools_units:
             units = quantities[0].units if quantities else ""

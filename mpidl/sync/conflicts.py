@@ -81,7 +81,7 @@ FEATURES = {
     "file_settings": RunFeature("staging, an access policy or required file protection", "stage"),
     "input_settings": RunFeature("data.mean, std, normalize, layout or channels", "data"),
     "fitted": RunFeature(
-        "task.linear_path, task.predict_change, data.robust, ramps or flag_missing", "task"
+        "task.linear_path, task.predict_change, data.log, robust, ramps or flag_missing", "task"
     ),
     "fitting": RunFeature("transforms that the run fits itself", "task"),
     "forward_fill": _setting("data.forward_fill"),

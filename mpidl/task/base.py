@@ -11,6 +11,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, ClassVar
 
 import numpy as np
@@ -33,11 +34,13 @@ from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.losses.base import WeightedLoss, squeeze
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
+from mpidl.task.log_metrics import MedianRelativeError, mark_as_log
+from mpidl.task.log_scale import LogScale
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
 from mpidl.task.metrics import Scored as Scored
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
 from mpidl.task.transforms import InputTransforms
-from mpidl.task.variables import TargetVariable
+from mpidl.task.variables import TargetVariable, list_quantities
 
 
 @dataclass(frozen=True)
@@ -106,6 +109,8 @@ class Task(ABC):
         self.spec = spec
         self.dtype: np.dtype[Any] = np.dtype(np.float32)  # set to the model's dtype later
         self.metrics = self.make_metrics()
+        if self._target_log:
+            self.metrics.append(MedianRelativeError(self._target_log))
         if weights := spec.target.weights:
             for metric in self.metrics:
                 metric.weights = weights.values
@@ -261,7 +266,7 @@ class Task(ABC):
 
     def with_transforms(self, transforms: InputTransforms) -> Task:
         """Return the same task with fitted transforms."""
-        return self._copy_with_input_spec(replace(self.spec, transforms=transforms))
+        return self._copy_with_input_spec(self.spec.with_transforms(transforms))
 
     def _copy_with_input_spec(self, spec: InputSpec) -> Task:
         task = type(self)(self.options, spec)
@@ -364,7 +369,7 @@ class Task(ABC):
         spec = self.spec
         if spec.fitted.table:
             return [spec.fitted.table.encode(*spec.join_columns(arrays), self.dtype)]
-        return [field.to_model(spec.fill_gaps(field, arrays)) for field in spec.features]
+        return [f.to_log(f.to_model(spec.fill_gaps(f, arrays))) for f in spec.features]
 
     def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:
         """Return the shape of the training input that is assembled from `features`."""
@@ -375,6 +380,29 @@ class Task(ABC):
         """Return the targets (n, ...): int64 class indices, or normalized values in `dtype`."""
 
     # --- results ---
+    @cached_property
+    def _target_log(self) -> LogScale | None:
+        """The scale of `data.log` for each target channel; None if all are linear.
+
+        Restored outputs, stored targets and baselines are on this scale. Only predictions and
+        custom metrics have the data's units.
+        """
+        return None
+
+    def _to_data_units(self, outputs: np.ndarray) -> np.ndarray:
+        """Convert a block of host outputs to float64 predictions."""
+        restored: np.ndarray = self._restore_block(outputs)
+        return self._target_log.invert(restored) if self._target_log else restored
+
+    def _list_linear_targets(self) -> set[str]:
+        """Return the names in the keys of metrics to which `data.log` does not apply."""
+        variables = self.locate_variables()
+        names = {q.name for q in list_quantities(variables, self.spec.plan) if not q.is_log}
+        return names | {variable.field.name for variable in variables if not variable.field.log}
+
+    def _is_on_log_scale(self, metric: Metric) -> bool:
+        return bool(self._target_log) and getattr(metric, "_takes_log_scale", False)
+
     def make_metrics(self) -> list[Metric]:
         """Create the metrics for evaluation."""
         return []
@@ -438,7 +466,11 @@ class Task(ABC):
         if self._has_weights:
             sums[-1] += scored.result.present
         for metric, metric_sums in self._split_sums(sums):
-            metric.add(metric_sums, scored)
+            batch = scored
+            if self._target_log and not self._is_on_log_scale(metric):
+                outputs, targets = map(self._target_log.invert, (scored.outputs, scored.targets))
+                batch = Scored(outputs, targets, scored.result, scored.arrays)
+            metric.add(metric_sums, batch)
 
     def _split_sums(self, sums: Sums) -> Iterator[tuple[Metric, Sums]]:
         """Yield each metric with the slice of `sums` that belongs to it."""
@@ -459,8 +491,11 @@ class Task(ABC):
         values: dict[str, float] = {}
         details: dict[str, Any] = {}
         for metric, metric_sums in self._split_sums(sums):
-            values |= metric.values(metric_sums)
-            details |= metric.details(metric_sums)
+            results = [metric.values(metric_sums), metric.details(metric_sums)]
+            if self._is_on_log_scale(metric):
+                results = [mark_as_log(each, self._list_linear_targets()) for each in results]
+            values |= results[0]
+            details |= results[1]
         return Evaluation(loss, samples, values, self.score(loss, values), details)
 
     def score(self, loss: float, metrics: Mapping[str, float]) -> float:

@@ -27,6 +27,7 @@ from mpidl.task.base import Task, TaskData
 from mpidl.task.blocks import map_blocks
 from mpidl.task.classification import is_real
 from mpidl.task.distill import SoftValues
+from mpidl.task.log_scale import LogScale, join_logs
 from mpidl.task.metrics import LISTED, Metric, RegressionErrors
 from mpidl.task.spec import (
     OTHER_DATA,
@@ -168,6 +169,15 @@ class Regression(Task):
             self._by_channel([field.std for field in fields]) * self.spec.fitted.target_spread,
         )
 
+    @cached_property
+    def _target_log(self) -> LogScale | None:
+        return join_logs([field.log for field in self.spec.target.fields], self._count_channels())
+
+    def _list_linear_targets(self) -> set[str]:
+        assert self._target_log is not None
+        channels = np.flatnonzero(~self._target_log.is_log)
+        return super()._list_linear_targets() | set(map(str, channels))
+
     def _count_channels(self) -> list[int]:
         """Return how many of the target channels belong to each label field."""
         fields = self.spec.target.fields
@@ -190,7 +200,7 @@ class Regression(Task):
 
     def _stored_targets(self, arrays: Arrays) -> NDArray[Any]:
         fields = self.spec.target.fields
-        parts = [field.arrangement.view_for_model(arrays[field.name]) for field in fields]
+        parts = [f.to_log(f.arrangement.view_for_model(arrays[f.name])) for f in fields]
         if len(parts) == 1:
             return np.reshape(parts[0], (-1, *self.shape))
         axes = self.shape[:-1]
@@ -206,15 +216,16 @@ class Regression(Task):
 
     def _restore_block(self, outputs: Any) -> Any:
         mean, std = map(array_module(outputs).asarray, self.scales)
-        return outputs.astype(np.float64) * std + mean
+        restored = outputs.astype(np.float64) * std + mean
+        return self._target_log.keep_signs(restored) if self._target_log else restored
 
     def _restore_outputs(self, outputs: Any) -> Any:
-        """Return the outputs converted back to the units of the data, (n, *shape) float64."""
+        """Return the outputs without their normalization, (n, *shape) float64."""
         return self._restore_block(outputs.reshape(len(outputs), *self.shape))
 
     def _predict_values(self, outputs: NDArray[Any]) -> NDArray[Any]:
-        """Return the restored outputs in `dtype`."""
-        return map_blocks(self._restore_block, outputs.reshape(-1, *self.shape), self.dtype)
+        """Return the outputs in the data's units and in `dtype`."""
+        return map_blocks(self._to_data_units, outputs.reshape(-1, *self.shape), self.dtype)
 
     def make_metrics(self) -> list[Metric]:
         center = self._by_channel([field.center or field.mean for field in self.spec.target.fields])

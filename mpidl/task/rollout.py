@@ -26,7 +26,8 @@ from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
 from mpidl.task.blocks import map_blocks
-from mpidl.task.metrics import Metric, Sums, ratio, to_host
+from mpidl.task.log_scale import LogScale, join_logs
+from mpidl.task.metrics import LOG_PREFIX, Metric, Sums, ratio, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec
 from mpidl.task.variables import TargetVariable, VariableErrors
 
@@ -64,7 +65,7 @@ class GridField:
         mean, std = np.array(self.spec.mean), np.array(self.spec.std)
         is_moved = bool(self.order) and self.order[-1] != len(self.order) - 1
         is_by_position = (is_moved or not self.components) and not self.spec.permutation
-        if is_by_position and max(len(mean), len(std)) > 1:
+        if is_by_position and not self.spec.log and max(len(mean), len(std)) > 1:
             # The statistics are by position on the last axis, with equally many values for each.
             mean, std = np.mean(mean)[None], np.sqrt(np.mean(std**2) + np.var(mean))[None]
         return np.resize(mean, self.channels), np.resize(std, self.channels)
@@ -181,6 +182,8 @@ class RolloutErrors(Metric):
         frames: Number of predicted frames per sample.
         variables: The channels of each variable.
     """
+
+    _takes_log_scale = True
 
     def __init__(self, frames: int, variables: Mapping[str, slice] | None = None) -> None:
         self.frames = frames
@@ -373,6 +376,8 @@ class Rollout(Task):
         self._static = [by_name[name] for name in options.static]
         self._forcings = [by_name[name] for name in options.forcings]
         super().__init__(options, spec)
+        if self._target_log:
+            self.best = LOG_PREFIX + self.best
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
         for name in (variable.spec.name for variable in self._variables):
@@ -483,7 +488,7 @@ class Rollout(Task):
 
     def _frames(self, fields: Sequence[GridField], arrays: Arrays, times: slice) -> NDArray[Any]:
         """Return the time steps `times` of the fields as one array (n, t, *space, channels)."""
-        parts = [field.frames(arrays[field.spec.name], self.grid)[:, times] for field in fields]
+        parts = [f.spec.to_log(f.frames(arrays[f.spec.name], self.grid)[:, times]) for f in fields]
         return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
@@ -524,6 +529,11 @@ class Rollout(Task):
         return mean, std * self.spec.fitted.target_spread
 
     @cached_property
+    def _target_log(self) -> LogScale | None:
+        variables = self._variables
+        return join_logs([v.spec.log for v in variables], [v.channels for v in variables])
+
+    @cached_property
     def _channels(self) -> dict[str, slice]:
         """Return the slice of the channel axis that holds each predicted variable."""
         ends = accumulate(variable.channels for variable in self._variables)
@@ -560,13 +570,14 @@ class Rollout(Task):
 
     def _restore_outputs(self, outputs: Any) -> Any:
         mean, std = map(array_module(outputs).asarray, self.scales)
-        return outputs.astype(np.float64) * std + mean
+        restored = outputs.astype(np.float64) * std + mean
+        return self._target_log.keep_signs(restored) if self._target_log else restored
 
     def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
         return self._stored_targets(arrays).astype(np.float64)
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        frames, arrays = map_blocks(self._restore_outputs, outputs, self.dtype), {}
+        frames, arrays = map_blocks(self._to_data_units, outputs, self.dtype), {}
         for variable in self._variables:
             spec = variable.spec
             key = "value" if len(self._variables) == 1 else f"value_{spec.name}"

@@ -78,13 +78,15 @@ def keep_saved_rounding(
     """
 
     def choose(field: FieldSpec, candidates: tuple[FieldSpec, ...]) -> FieldSpec:
+        field = field.without_log()
         statistics = stored[field.name].statistics if field.name in stored else None
         data_std = statistics.std if statistics else 0.0
-        for other in candidates:
+        for other in map(FieldSpec.without_log, candidates):
             if other.name == field.name and differs_only_by_rounding(field, other, data_std):
                 return replace(field, **{key: getattr(other, key) for key in STATISTICS})
         return field
 
     features = tuple(choose(field, saved.features) for field in spec.features)
     labels = tuple(choose(field, saved.target.fields) for field in spec.target.fields)
-    return replace(spec, features=features, target=replace(spec.target, fields=labels))
+    kept = replace(spec, features=features, target=replace(spec.target, fields=labels))
+    return kept.with_transforms(spec.transforms)

@@ -21,6 +21,7 @@ from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
 from mpidl.nn.specs import Shape as Shape
+from mpidl.task.log_scale import FittedLog, LogScale, join_logs
 from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms, fill_forward, find_imputed
 
 Numbers = tuple[float, ...]
@@ -59,6 +60,8 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         permutation: The stored axes in the model's order, if `data.named_axes` or a correction has
             arranged them. `missing` then has one value for each level.
         repeated_over: The grid of the other inputs, if this one's values are constant channels.
+        log: The scale of `data.log`, to which `mean` and `std` then refer.
+        linear_scales: With `log`, the mean and the standard deviation in the data's units.
     """
 
     name: str
@@ -77,6 +80,8 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     levels: tuple[str, ...] | UnsetType = UNSET
     permutation: tuple[int, ...] | UnsetType = UNSET
     repeated_over: Shape | UnsetType = UNSET
+    log: LogScale | UnsetType = UNSET
+    linear_scales: tuple[Numbers, Numbers] | UnsetType = UNSET
 
     @cached_property  # read for every batch
     def arrangement(self) -> FieldAxes:
@@ -118,6 +123,25 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     def is_integer(self) -> bool:
         """Whether the model gets the stored values as integers or booleans."""
         return self.dtype not in ("", "float")
+
+    def to_log(self, values: np.ndarray) -> np.ndarray:
+        """Apply `data.log`, if the field has it, to values with their channels last."""
+        return self.log.apply(values) if self.log else values
+
+    def without_log(self) -> FieldSpec:
+        """Return the field with its statistics in the data's units."""
+        if not self.linear_scales:
+            return self
+        mean, std = self.linear_scales
+        return msgspec.structs.replace(self, mean=mean, std=std, log=UNSET, linear_scales=UNSET)
+
+    def with_log(self, fitted: FittedLog | None) -> FieldSpec:
+        """Return the field on another logarithmic scale, or on none."""
+        linear = self.without_log()
+        if fitted is None:
+            return linear
+        kept = msgspec.structs.replace(linear, linear_scales=(linear.mean, linear.std))
+        return msgspec.structs.replace(kept, log=fitted.scale, mean=fitted.mean, std=fitted.std)
 
     def unscaled(self) -> FieldSpec:
         """Return the field without normalization."""
@@ -282,6 +306,22 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         """The value of `transforms`, or an empty one."""
         return self.transforms or NO_TRANSFORMS
 
+    def with_transforms(self, transforms: InputTransforms | UnsetType) -> InputSpec:
+        """Return a copy with other transforms, whose logarithmic scales its fields take."""
+        logs = (transforms or NO_TRANSFORMS).log or {}
+        features = tuple(field.with_log(logs.get(field.name)) for field in self.features)
+        labels = tuple(field.with_log(logs.get(field.name)) for field in self.target.fields)
+        target = msgspec.structs.replace(self.target, fields=labels)
+        return msgspec.structs.replace(
+            self, features=features, target=target, transforms=transforms
+        )
+
+    @cached_property
+    def column_log(self) -> LogScale | None:
+        """The scale of each column of `join_columns`; None if all are linear."""
+        widths = [math.prod(field.shape) for field in self.features]
+        return join_logs([field.log for field in self.features], widths)
+
     def with_grids(
         self, grids: StoredGrids | UnsetType, max_values: int = MAX_STORED_COORDINATE
     ) -> InputSpec:
@@ -299,11 +339,12 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         return fill_forward(samples, find_imputed(samples, field.fill_values))
 
     def join_columns(self, arrays: Arrays) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
-        """Return the inputs of a batch of vectors as (n, columns), and which were imputed."""
+        """Return a batch of vectors as (n, columns) after `data.log`, and what was imputed."""
         parts, masks = [], []
         for field in self.features:
-            parts.append(arrays[field.name].reshape(-1, math.prod(field.shape)))
-            masks.append(find_imputed(parts[-1], field.fill_values))
+            rows = arrays[field.name].reshape(-1, math.prod(field.shape))
+            parts.append(field.to_log(rows))
+            masks.append(find_imputed(rows, field.fill_values))
         return np.concatenate(parts, axis=1, dtype=np.float64), np.concatenate(masks, axis=1)
 
     @cached_property  # read for every batch
@@ -388,12 +429,14 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
         """Return a copy with the normalization of the matching fields of `other`."""
-        target = _normalized_as(self.target.fields, other.target.fields)
+        ours = self.with_transforms(UNSET)
+        theirs = other.with_transforms(UNSET)
+        target = _normalized_as(ours.target.fields, theirs.target.fields)
         return msgspec.structs.replace(
-            self,
-            features=_normalized_as(self.features, other.features),
+            ours,
+            features=_normalized_as(ours.features, theirs.features),
             target=msgspec.structs.replace(self.target, fields=target),
-        )
+        ).with_transforms(self.transforms)
 
     @cached_property
     def missing(self) -> dict[str, Sequence[Any]]:

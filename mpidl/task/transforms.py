@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec import UNSET, UnsetType
 from numpy.typing import DTypeLike, NDArray
 
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.nn.layers.skip_path import SkipArrays
+from mpidl.task.log_scale import FittedLog
 
 TRANSFORM_KEYS = (
-    *(("data", key) for key in ("robust", "ramps", "flag_missing", "forward_fill")),
+    *(("data", key) for key in ("robust", "ramps", "flag_missing", "forward_fill", "log")),
     *(("task", key) for key in ("predict_change", "linear_path")),
 )
 SMOOTH_LIMIT = 3.0  # in interquartile ranges (Holzmüller et al., 2024)
@@ -96,11 +98,19 @@ class InputTransforms(msgspec.Struct, frozen=True):
 
     Attributes:
         settings: The values of the settings that have requested them, by dotted name.
+        log: The fields that `data.log` applies to, by name. It precedes `table` and `skip`.
+        log_request: The result of `read_log_request`, if `data.log` has names.
     """
 
     settings: dict[str, int] = {}
     table: TableEncoding | None = None
     skip: SkipSpec | None = None
+    log: dict[str, FittedLog] | UnsetType = UNSET
+    log_request: dict[str, float] | UnsetType = UNSET
+
+    def follows_log_request(self, request: Mapping[str, float] | UnsetType) -> bool:
+        """Return whether `data.log` had these names. A request without names accepts any."""
+        return not request or request == self.log_request
 
     @property
     def fills_forward(self) -> bool:

@@ -18,7 +18,8 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRID, FieldGrid
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.task.blocks import BlockIndex, ScoredBlock
-from mpidl.task.metrics import Metric, Scored, Sums, to_host
+from mpidl.task.log_scale import LINEAR_SCALE
+from mpidl.task.metrics import LOG_PREFIX, Metric, Scored, Sums, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape
 
 MAX_LEVELS = 256  # of a field; each adds a key to every record of metrics.jsonl
@@ -80,17 +81,19 @@ class Quantity(msgspec.Struct, frozen=True):
     Attributes:
         variable: Its index in `Task.locate_variables`.
         level: Its index along `Variable.level_axis`.
+        is_log: Whether its values and errors are on the scale of `data.log`.
     """
 
     name: str
     units: str
     variable: int
     level: int | None = None
+    is_log: bool = False
 
     @property
     def key(self) -> str:
         """The name of its error among the metrics, if the task has several quantities."""
-        return f"rmse[{self.name}]"
+        return f"{LOG_PREFIX if self.is_log else ''}rmse[{self.name}]"
 
 
 def list_quantities(
@@ -109,7 +112,11 @@ def list_quantities(
         for level, name in enumerate(names):
             units = plan.column(name).unit or field.units or ""
             position = None if variable.level_axis is None else level
-            quantities.append(Quantity(name, units, index, position))
+            channels = (field.log or LINEAR_SCALE).is_log
+            is_log = bool(channels[level] if len(channels) == len(names) else channels.any())
+            quantities.append(
+                Quantity(name, "decades" if is_log else units, index, position, is_log)
+            )
     return quantities
 
 
@@ -203,6 +210,8 @@ class VariableErrors(Metric):
     Attributes:
         size: 0 if there is nothing to add to the other metrics.
     """
+
+    _takes_log_scale = True
 
     def __init__(self, variables: Sequence[TargetVariable], reported: Collection[str]) -> None:
         self._reported = reported

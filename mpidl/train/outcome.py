@@ -330,7 +330,8 @@ class OutcomeObserver(Observer):
                 use_groups=use_groups,
                 defaults=self._config.defaults,
             )
-            if self._metric == "mae" and isinstance(self._parts.task, Regression):
+            is_absolute = self._metric == ("log_mae" if self._parts.task._target_log else "mae")
+            if is_absolute and isinstance(self._parts.task, Regression):
                 median = fit_median(self._parts.task, self._parts.data.train)
                 fitted = msgspec.structs.replace(fitted, median=median)
         FITTED.write(self._folder, fitted)

@@ -28,12 +28,12 @@ from mpidl.models.defaults import shorten
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
-from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.code import is_code
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
 VERSION = 13  # `FEATURES` lists what each version adds
+LOG_VERSION = 13  # also written for a hand-built model with logarithmic scales
 LOOP_STATE_VERSION = 12  # also written for a loop's other networks, device arrays and schedules
 SPATIAL_VERSION = 11
 HAND_BUILT_VERSION = 10  # also written for hand-built models
@@ -298,7 +298,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
-    13: VersionFeatures("0.13", in_settings=_has_mlp_activation),
+    LOG_VERSION: VersionFeatures("0.13", ("data.log",), in_settings=_has_mlp_activation),
     LOOP_STATE_VERSION: VersionFeatures("0.12"),
     SPATIAL_VERSION: VersionFeatures(
         "0.11",
@@ -321,7 +321,8 @@ FEATURES = {
         "0.8",
         (
             *("data.named_axes", "data.share_scales", "data.spatial_weights"),
-            *("data.tile", "data.tile_margin", *map(".".join, TRANSFORM_KEYS)),
+            *("data.tile", "data.tile_margin", "data.robust", "data.ramps"),
+            *("data.flag_missing", "data.forward_fill", "task.predict_change", "task.linear_path"),
         ),
         in_settings=_has_named_statistics,
         in_inputs=lambda spec: spec.has_permutations or has_selection(spec.plan),

@@ -23,7 +23,7 @@ from mpidl.comm.transport import array_module
 from mpidl.modeling.baselines.timeline import Floats, SampleTimeline, count_steps_ahead
 from mpidl.task import Scored, Task, regrid
 from mpidl.task.classification import ClassTask, Multilabel
-from mpidl.task.metrics import MultilabelF1, ratio, to_host
+from mpidl.task.metrics import LOG_PREFIX, MultilabelF1, ratio, to_host
 from mpidl.task.rollout import Rollout
 from mpidl.task.variables import list_quantities
 
@@ -95,6 +95,8 @@ class PairedTest:
     def __init__(self, task: Task, metric: str, samples: int, timeline: SampleTimeline) -> None:
         self.task = task
         self.timeline = timeline
+        if task._target_log:
+            metric = metric.removeprefix(LOG_PREFIX)
         self._metric = metric
         self._samples = samples
         self._has_classes = isinstance(task, ClassTask | Multilabel)

@@ -192,7 +192,14 @@ def _thin_out(task: Task, x: NDArray[Any], targets: NDArray[Any]) -> tuple[Any, 
 
 def flatten_features(task: Task, arrays: Arrays) -> NDArray[np.float64]:
     """Return all input values of each sample as one row."""
-    parts = [task.spec.fill_gaps(field, arrays) for field in task.spec.features]
+    parts = []
+    for field in task.spec.features:
+        part = task.spec.fill_gaps(field, arrays)
+        if field.log and field.repeated_over:
+            part = field.log.apply(part.reshape(len(part), -1))
+        elif field.log:
+            part = field.log.apply(field.to_model(part))
+        parts.append(part)
     return np.concatenate([part.reshape(len(part), -1) for part in parts], 1, dtype=np.float64)
 
 

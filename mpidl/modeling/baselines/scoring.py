@@ -34,7 +34,7 @@ from mpidl.task import Evaluation, Scored, Task, regrid
 from mpidl.task.blocks import map_rows
 from mpidl.task.classification import Classification, ClassTask, Multilabel
 from mpidl.task.device import is_built_in
-from mpidl.task.metrics import ConfusionMatrix, Sums
+from mpidl.task.metrics import LOG_PREFIX, ConfusionMatrix, Sums
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
 
@@ -89,7 +89,8 @@ class Baseline(msgspec.Struct, frozen=True):
         curves = {
             key: values
             for key, values in details.items()
-            if key.startswith("rmse_by_frame") and all(map(math.isfinite, values))
+            if key.removeprefix(LOG_PREFIX).startswith("rmse_by_frame")
+            and all(map(math.isfinite, values))
         }
         return Baseline(name, rounded, curves)
 
@@ -256,7 +257,8 @@ def with_evidence(
 def derive_baselines(task: Task, result: Evaluation) -> list[Baseline]:
     """Return the baselines that follow from a model's own evaluation, without reading samples."""
     if isinstance(task, Regression):
-        return [Baseline.of("held_out_mean", {"r2": 0.0})] if "r2" in result.record() else []
+        r2 = "log_r2" if task._target_log else "r2"
+        return [Baseline.of("held_out_mean", {r2: 0.0})] if r2 in result.record() else []
     matrix = next((metric for metric in task.metrics if isinstance(metric, ConfusionMatrix)), None)
     if matrix is None:
         return []

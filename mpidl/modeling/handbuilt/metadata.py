@@ -9,7 +9,13 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from mpidl.checkpoint.file.format import HAND_BUILT_VERSION, SPATIAL_VERSION, Meta, read_input_spec
+from mpidl.checkpoint.file.format import (
+    HAND_BUILT_VERSION,
+    LOG_VERSION,
+    SPATIAL_VERSION,
+    Meta,
+    read_input_spec,
+)
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.config.inputs import run_directory
 from mpidl.errors import ConfigError, ShapeError
@@ -104,6 +110,8 @@ class ModelDescriber:
         network = self._with_sources(network, run_directory(path) / "code")
         inputs = msgspec.to_builtins(spec)
         version = SPATIAL_VERSION if spec.has_constants else HAND_BUILT_VERSION
+        if spec.fitted.log:
+            version = LOG_VERSION
         return replace(meta, version=version, config=config, inputs=inputs, network=network)
 
     def _with_sources(self, network: StoredNetwork, folder: Path) -> StoredNetwork:
@@ -142,6 +150,8 @@ class ModelDescriber:
         specs = self._describe_fields(), read_input_spec(meta, file)
         ours, theirs = ((*spec.features, *spec.target.fields) for spec in specs)
         for field, saved in zip(ours, theirs, strict=False):
+            if field.log != saved.log:
+                return f"the field {field.name!r} has another log scale in the file's normalization"
             if field.name == saved.name and differs_only_by_rounding(field, saved):
                 continue
             for key in ("name", "mean", "std"):

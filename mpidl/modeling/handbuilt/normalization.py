@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -17,10 +19,13 @@ from mpidl.log import logger
 from mpidl.modeling.fields.levels import read_manifest_levels
 from mpidl.modeling.handbuilt import fields
 from mpidl.modeling.handbuilt.fields import FieldScales
+from mpidl.modeling.transforms.log import NOTHING_WIDE, fit_logs
 from mpidl.modeling.units import RawBatch, UnitConverter, warn_of_unresolved_labels
 from mpidl.nn import Loss, Model
 from mpidl.nn.specs import Shape
-from mpidl.task import TASKS, FieldSpec, InputSpec, Task
+from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task
+from mpidl.task.log_scale import LOG, read_log_request
+from mpidl.task.transforms import InputTransforms
 
 FieldNames = str | Sequence[str] | None
 
@@ -86,6 +91,7 @@ class Normalization:
         targets: FieldNames = None,
         *,
         loss: Loss | None = None,
+        log: bool | FieldNames | Mapping[str, float] = None,
     ) -> Normalization:
         """Take the fields, their units and their statistics by channel from a dataset.
 
@@ -96,6 +102,8 @@ class Normalization:
                 number or a vector beside a field becomes constant channels.
             targets: The target fields, in the order of the channels (default: all labels).
             loss: The loss of the training loop. If targets are missing, it is changed to skip them.
+            log: The fields or columns to put on a logarithmic scale, in the forms of the setting
+                `data.log`. Their statistics come from a bounded sample, which each rank reads.
         """
         manifest = dataset.manifest if isinstance(dataset, Reader) else load_manifest(str(dataset))
         features = _read_inputs(manifest, inputs, model)
@@ -109,8 +117,11 @@ class Normalization:
         else:
             labels = [_read_field(manifest, name, shape) for name in names]
             spec = fields.join_fields(model, features, labels)
+        spec = replace(spec, plan=manifest.plan).with_grids(manifest.grids)
+        if log:
+            spec = _with_logs(spec, dataset, log)
         normalization = cls.__new__(cls)
-        normalization._bind(model, replace(spec, plan=manifest.plan).with_grids(manifest.grids))
+        normalization._bind(model, spec)
         _mask_targets(normalization._units.task, loss)
         return normalization
 
@@ -135,6 +146,24 @@ def _select(manifest: Manifest, wanted: FieldNames, role: str) -> list[str]:
             what = f"the dataset has no field {name!r}"
             raise DataError(what, column=name, remedy=nearest(name, manifest.fields))
     return names or [name for name, field in manifest.fields.items() if field.role == role]
+
+
+def _with_logs(spec: InputSpec, dataset: Reader | Path | str, log: object) -> InputSpec:
+    if isinstance(log, str) and log != AUTO:
+        log = [log]
+    try:
+        request = {name: float(value) for name, value in read_log_request(log).items()}
+    except (TypeError, ValueError):
+        request = {}
+    if not (request or log in (True, AUTO)) or not all(0 <= t < math.inf for t in request.values()):
+        what = f"log must be True, names, or a positive threshold for each name; got {log!r}"
+        raise ConfigError(what, option="log", remedy='write log=["rate"] or log={"rate": 1e-12}')
+    kind = TASKS[spec.task]
+    with nullcontext(dataset) if isinstance(dataset, Reader) else Reader(dataset) as reader:
+        logs = fit_logs(kind(kind.Options(), spec), reader, request)
+    if not (logs or request or this_process.find_rank()):
+        logger.notice(f"log has no effect: {NOTHING_WIDE}")
+    return spec.with_transforms(InputTransforms({LOG: 1}, log=logs)) if logs else spec
 
 
 def _mask_targets(task: Task, loss: Loss | None) -> None:

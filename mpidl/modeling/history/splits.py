@@ -133,4 +133,4 @@ def _has_same_statistics(meta: Meta, checkpoint: Path, training: Path) -> bool:
     spec = read_input_spec(meta, str(checkpoint))
     fields = (*spec.features, *spec.target.fields)  # `data.mean` replaces the features' means
     means = _list_means(training) - {(0.0,)}
-    return any(_contains(means, field.center or field.mean) for field in fields)
+    return any(_contains(means, field.center or field.without_log().mean) for field in fields)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
@@ -29,6 +30,7 @@ from mpidl.modeling.baselines.linear_limits import (
 )
 from mpidl.modeling.baselines.ridge import Matrix
 from mpidl.modeling.inputs import read_checkpoint_spec, read_learned_spec
+from mpidl.modeling.transforms.log import NOTHING_WIDE, fit_logs, name_logs
 from mpidl.modeling.transforms.skip import (
     CHANGE,
     LINEAR_PATH,
@@ -39,7 +41,8 @@ from mpidl.modeling.transforms.skip import (
     list_rows,
 )
 from mpidl.modeling.transforms.table import fit_table
-from mpidl.task import InputSpec, Task
+from mpidl.task import FieldSpec, InputSpec, Task
+from mpidl.task.log_scale import LOG, FittedLog, read_log_request
 from mpidl.task.transforms import InputTransforms, SkipSpec
 
 FORWARD_FILL = "data.forward_fill"
@@ -56,6 +59,8 @@ def _find_task_obstacle(setting: str, task: Task, manifest: Manifest, defaults: 
     """Return what a setting requires and the task lacks, or ""."""
     features = task.spec.features
     fields = manifest.fields
+    if setting == LOG:
+        return "inputs or targets of real numbers" if task.gives_tokens else ""
     if task.spec.apart or any(fields[field.name].classes for field in features):
         return "a model with one input of real numbers"
     if setting == CHANGE:
@@ -79,7 +84,7 @@ def find_run_obstacle(setting: str, config: Config, task: Task, manifest: Manife
     data = config.data
     if "train" in data.custom_splits:
         return "a stored training set (mpidl shard)"
-    if setting == ROBUST and _has_given_scales(config) and not read_learned_spec(config):
+    if setting in (ROBUST, LOG) and _has_given_scales(config) and not read_learned_spec(config):
         return "that data.mean and data.std are not set, because it replaces them"
     obstacle = _find_task_obstacle(setting, task, manifest, config.defaults)
     learned = read_learned_spec(config) if obstacle and setting == LINEAR_PATH else None
@@ -111,17 +116,23 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     _check_settings(config, task, training.manifest)
     settings = config.transform_settings
     if learned := read_learned_spec(config):
-        if ROBUST in settings and _has_given_scales(config):
-            logger.info(f"data.mean and data.std have no effect: model.weights has {ROBUST}")
+        if (replacing := settings.keys() & {ROBUST, LOG}) and _has_given_scales(config):
+            logger.info(
+                f"data.mean and data.std have no effect: model.weights has {max(replacing)}"
+            )
+        _check_log_request(config, learned, "model.weights")
         return _inherit(learned, task.spec, settings)
     transforms = InputTransforms(settings)
+    if LOG in settings:
+        transforms = _add_logs(transforms, config, task, training)
+        task = task.with_transforms(transforms)
     has_table = not settings.keys().isdisjoint(TABLE_SETTINGS)
     if has_table and (teacher := read_teacher_spec(config)):  # it gets the student's inputs
         transforms = replace(transforms, table=select_transferable(teacher, task.spec).table)
     fits_table = has_table and transforms.table is None
     fits_skip = CHANGE in settings or LINEAR_PATH in settings
     RunFeatures(config).check({"fitting": fits_table or fits_skip})
-    if config.model.weights and (fits_table or fits_skip):
+    if config.model.weights and (fits_table or fits_skip or transforms.log):
         _warn_of_refitting(config.model.weights)
     if fits_table:
         batches = [arrays for _, arrays in _read_batches(task, training)]
@@ -145,6 +156,26 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
             skip = fit_skip(task, x, y, change=CHANGE in settings, linear=linear, groups=groups)
         transforms = replace(transforms, skip=skip)
     return transforms
+
+
+def _add_logs(
+    transforms: InputTransforms, config: Config, task: Task, training: Reader | Mixture
+) -> InputTransforms:
+    request = read_log_request(config.data.log)
+    if teacher := read_teacher_spec(config):  # both models get the same inputs
+        _check_log_request(config, teacher, "task.distill.run")
+        logs = select_transferable(teacher, task.spec).log
+    elif logs := fit_logs(task, training, request):
+        logger.info(f"on a logarithmic scale ({LOG}): {name_logs(task, training.manifest, logs)}")
+    elif not request:
+        logger.info(f"{LOG} has no effect: {NOTHING_WIDE}")
+    return replace(transforms, log=logs or UNSET, log_request=request or UNSET)
+
+
+def _check_log_request(config: Config, trained: InputSpec, source: str) -> None:
+    if not trained.fitted.follows_log_request(read_log_request(config.data.log)):
+        what = f"{LOG} must have the value with which the model of {source} was trained"
+        raise ConfigError(what, setting=LOG, remedy=f'set {LOG} = "auto"')
 
 
 def _connects_all_points(config: Config, task: Task, manifest: Manifest) -> bool:
@@ -196,10 +227,34 @@ def select_transferable(learned: InputSpec, spec: InputSpec) -> InputTransforms:
 
     if transforms.table and list_shapes(learned) != list_shapes(spec):
         return InputTransforms()
-    if transforms.skip and describe_skip(learned) != describe_skip(spec):
+    has_same_targets = describe_skip(learned) == describe_skip(spec) if transforms.skip else True
+    if transforms.log:
+        inputs = _match_logs(transforms.log, learned.features, spec.features)
+        if inputs is None:
+            return InputTransforms()
+        labels = spec.target.fields if spec.task == learned.task else ()
+        targets = _match_logs(transforms.log, learned.target.fields, labels)
+        has_same_targets &= targets is not None
+        transforms = replace(transforms, log=inputs | (targets or {}) or UNSET)
+    if transforms.skip and not has_same_targets:
         kept = {k: v for k, v in transforms.settings.items() if k not in (CHANGE, LINEAR_PATH)}
-        return InputTransforms(kept, transforms.table)
+        return replace(transforms, settings=kept, skip=None)
     return transforms
+
+
+def _match_logs(
+    logs: Mapping[str, FittedLog], trained: Sequence[FieldSpec], fields: Sequence[FieldSpec]
+) -> dict[str, FittedLog] | None:
+    """Return the scales of `trained` under the names of `fields`; None if their channels differ."""
+
+    def count_channels(field: FieldSpec) -> tuple[int, int]:
+        return len(field.without_log().mean), len(field.columns)
+
+    if not any(field.log for field in trained):
+        return {}
+    if list(map(count_channels, trained)) != list(map(count_channels, fields)):
+        return None
+    return {new.name: logs[old.name] for old, new in zip(trained, fields, strict=True) if old.log}
 
 
 def read_teacher_spec(config: Config) -> InputSpec | None:

@@ -15,6 +15,7 @@ from mpidl.modeling.baselines.timeline import read_label_times
 from mpidl.observe.chart import Chart, Line, MapAxis, Maps, Pictures
 from mpidl.report.pictures.keeper import KeptRows, View
 from mpidl.task import Task
+from mpidl.task.metrics import LOG_PREFIX
 from mpidl.task.rollout import Rollout
 from mpidl.task.variables import read_coordinate
 
@@ -66,6 +67,10 @@ def draw_lead_times(
     for variable in variables:
         field = variable.field
         key = f"rmse_by_frame[{field.name}]" if len(variables) > 1 else "rmse_by_frame"
+        units = field.units
+        if field.log:
+            key = LOG_PREFIX + key
+            units = "decades"
         curves = [("model", details.get(key)), *((b.title, b.curves.get(key)) for b in baselines)]
         lines = [
             _draw_line(name, np.arange(1, len(curve) + 1), np.array(curve), color, dash=color - 1)
@@ -73,9 +78,20 @@ def draw_lead_times(
             if curve
         ]
         if lines:
-            yield Chart(
-                _with_units(f"rmse of {field.name}", field.units), lines, "lead time (steps)"
-            )
+            yield Chart(_with_units(f"rmse of {field.name}", units), lines, "lead time (steps)")
+
+
+def _name_values(view: View) -> str:
+    """Return a label such as "t2m (K)", or "rate (decades above 1e-12)" with `data.log`."""
+    quantity = view.quantity
+    units = quantity.units
+    if quantity.is_log and (scale := view.variable.field.log):
+        thresholds = set(scale.thresholds)
+        if quantity.level is not None and len(scale.thresholds) == view.variable.levels:
+            thresholds = {scale.thresholds[quantity.level]}
+        if len(thresholds) == 1:
+            units += f" above {thresholds.pop():g}"
+    return _with_units(quantity.name, units)
 
 
 def _with_units(name: str, units: str | None) -> str:
@@ -99,7 +115,7 @@ def _draw_scatter(view: View, predicted: NDArray[Any], true: NDArray[Any]) -> Ch
         Line("", points.x, points.y, TRUTH, is_joined=False),
         Line("exact", ends, ends, 6, dash=1),
     ]
-    name = _with_units(view.quantity.name, view.quantity.units)
+    name = _name_values(view)
     return Chart(f"predicted {name}", lines, f"true {name}")
 
 
@@ -130,7 +146,7 @@ def _draw_series(
     lines = _draw_lines(x, series[0], series[1])
     for values in series[2:]:
         lines.append(replace(_draw_line("persistence", x, values, 0), dash=1))
-    name = _with_units(view.quantity.name, view.quantity.units)
+    name = _name_values(view)
     return Chart(name, lines, label, has_dates=label == "date")
 
 
@@ -142,7 +158,7 @@ def _format_time(seconds: float, calendar: str) -> str:
 
 def _name_sample(task: Task, view: View, sample: int, origins: SampleOrigins | None) -> str:
     """Return a title such as "t2m (K), sample 12, 2020-01-04, depth 3"."""
-    parts = [_with_units(view.quantity.name, view.quantity.units), f"sample {sample:,}"]
+    parts = [_name_values(view), f"sample {sample:,}"]
     if origins is not None and (times := read_label_times(origins, np.array([sample]))) is not None:
         parts.append(_format_time(times[0], origins.calendar))
     variable = view.variable

@@ -205,6 +205,7 @@ def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ..
 
     Integer inputs get a huge standard deviation, so that they are never outliers.
     """
+    field = field.without_log()
     if field.permutation:  # requests have the stored axes, so all levels share one scale
         spread = np.sqrt(np.mean(np.square(field.std)) + np.var(field.mean))
         center = np.mean(field.mean)

@@ -234,7 +234,8 @@ def open_teacher(
 
 def _check_transforms(teacher: InputTransforms, student: InputTransforms, where: str) -> None:
     """Reject a teacher that cannot take the student's inputs."""
-    if (teacher.table, teacher.fills_forward) != (student.table, student.fills_forward):
+    parts = [(each.log, each.table, each.fills_forward) for each in (teacher, student)]
+    if parts[0] != parts[1]:
         names = [name for name in teacher.settings | student.settings if name.startswith("data.")]
         error = _refused(f"the models differ in {', '.join(names)}", where)
         raise error.replace(remedy='set these to "auto", which follows the teacher')

@@ -365,7 +365,9 @@ def read_other_transforms(
         saved = resumed.named_as(spec)
         if saved.fitted == spec.fitted or saved.fitted.settings != spec.fitted.settings:
             return None
-        return saved.fitted if replace(saved, transforms=spec.transforms) == spec else None
+        if not saved.fitted.follows_log_request(spec.fitted.log_request):
+            return None
+        return saved.fitted if saved.with_transforms(spec.transforms) == spec else None
 
     if not spec.transforms:
         return None

@@ -1,0 +1,242 @@
+"""Chooses the channels that `data.log` applies to, and fits their scales."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from mpidl.data.schema.axes import PAST, channel_shape
+from mpidl.data.schema.decades import MANY_DECADES, count_decades
+from mpidl.data.schema.field import MAX_CHANNELS, is_cut
+from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.missing import with_nan
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError, nearest
+from mpidl.log import logger
+from mpidl.modeling.fields.survey import read_survey
+from mpidl.task import FieldSpec, Task
+from mpidl.task.columns import list_columns
+from mpidl.task.log_scale import LOG, Doubles, FittedLog, LogScale
+from mpidl.task.regression import Regression
+from mpidl.task.rollout import Rollout
+
+SURVEY_VALUES = 1 << 22
+SURVEY_SAMPLES = 4  # at least, however large they are
+SOME_DECADES = 1.5  # for an input of a logarithmic target, which is often a power of it
+MAX_GRID_DECADES = 15  # a field with more is a pulse whose tails underflow
+MARGIN = 1e-3  # the threshold of values that avoid 0, relative to the smallest
+LINEAR_FRACTION = 0.02  # of the nonzero values that may be below the threshold, if they reach 0
+MAX_RATIO = 1e100  # of the largest value to the threshold, so that its square is finite
+MAX_NAMED = 8
+NOTHING_WIDE = "no input or target spreads over many decades; name those that should have it"
+
+
+class _Channels(NamedTuple):
+    """The channels of a field, as the model gets them.
+
+    Attributes:
+        names: The variable of each channel, or one for all channels. Channels with the same name
+            share their scale, as the steps of a window and their forecast do.
+        order: The stored axes in the model's order.
+        scales: The mean and the standard deviation without `data.log`.
+    """
+
+    field: FieldSpec
+    names: list[str]
+    order: tuple[int, ...]
+    scales: tuple[Sequence[float], Sequence[float]]
+    is_grid: bool
+
+
+def _name_variable(field: FieldSpec) -> str:
+    return str((field.reference or {}).get(PAST) or field.name)
+
+
+def _describe_channels(task: Task, field: FieldSpec) -> _Channels:
+    order = field.order
+    scales: tuple[Sequence[float], Sequence[float]] = field.mean[: len(field.std)], field.std
+    if isinstance(task, Rollout):
+        frames = next(f for group in task.field_groups for f in group if f.spec.name == field.name)
+        order = frames.order
+        axes = order[len(order) - len(frames.components) :]
+        scales = frames.scales[0].tolist(), frames.scales[1].tolist()
+    elif field.repeated_over or field.axes:
+        axes = order[len(field.arrangement.space) :]
+    elif channel_shape(field.shape, task.spec.layout) == field.shape:
+        axes = order[-1:]
+    else:
+        axes = ()
+    is_window = is_cut(field) and len(field.shape) > 0
+    sizes = [1 if is_window and axis == 0 else field.shape[axis] for axis in axes]
+    count = math.prod(sizes)
+    columns = list_columns(task.spec, [field])
+    name = _name_variable(field)
+    if columns[0].name != field.name and len(columns) == 1:
+        name = columns[0].name
+    names = [name]
+    has_levels = len(field.mean) > 1 or "channel" in (field.axes or ())
+    if count > 1 and (len(columns) == count or (has_levels and count <= MAX_CHANNELS)):
+        levels = [f"{name}[{level}]" for level in range(count)]
+        if len(columns) == count:
+            levels = [column.name for column in columns]
+        numbers = np.broadcast_to(np.arange(count).reshape(sizes), [field.shape[n] for n in axes])
+        names = [levels[number] for number in numbers.flat]
+    is_grid = any(axis not in axes for axis in range(is_window, len(field.shape)))
+    return _Channels(field, names, order, scales, is_grid)
+
+
+def _list_channels(task: Task, manifest: Manifest) -> list[_Channels]:
+    """Return the channels of all inputs and targets that are real numbers."""
+    fields = [field for field in task.spec.features if not field.is_integer]
+    if isinstance(task, Regression) and task.options.normalize:
+        fields += task.spec.target.fields
+    listed = [_describe_channels(task, f) for f in fields if not manifest.fields[f.name].classes]
+    by_field = {channels.field.name: channels for channels in listed}
+    for past in listed:
+        name = _name_variable(past.field)
+        if name in by_field and {*by_field[name].names} != {*past.names}:  # they are arranged apart
+            for key in (name, past.field.name):
+                by_field[key] = by_field[key]._replace(names=[name])
+    return list(by_field.values())
+
+
+def _read_values(listed: Sequence[_Channels], training: Reader | Mixture) -> dict[str, np.ndarray]:
+    """Return a sample of the known values of each variable."""
+    if not listed:
+        return {}
+    names = [channels.field.name for channels in listed]
+    batches = [a for _, _, a in read_survey(training, names, SURVEY_VALUES, SURVEY_SAMPLES)]
+    parts = defaultdict(list)
+    for name, channels in zip(names, listed, strict=True):
+        stored = np.concatenate([batch.pop(name) for batch in batches])
+        stored = with_nan(stored, training.manifest.fields[name].fill)
+        rows = stored.transpose(0, *(n + 1 for n in channels.order)).reshape(
+            -1, len(channels.names)
+        )
+        rows = rows[:: 2 * (rows.size // (2 * SURVEY_VALUES)) + 1]  # odd, unlike most widths
+        for variable, column in zip(channels.names, rows.T, strict=True):
+            parts[variable].append(column[np.isfinite(column)])
+    return {variable: np.concatenate(columns) for variable, columns in parts.items()}
+
+
+def _find_sign(values: np.ndarray) -> int:
+    return int((values > 0).any()) - int((values < 0).any())
+
+
+def _find_wide(
+    task: Task, listed: Sequence[_Channels], values: Mapping[str, np.ndarray]
+) -> list[str]:
+    """Return the variables that spread over many decades."""
+    decades = {name: count_decades(sample) for name, sample in values.items()}
+    for name in (name for channels in listed if channels.is_grid for name in channels.names):
+        # Around a pulse or a wave, a solver leaves tiny values that carry no information.
+        if decades[name] > MAX_GRID_DECADES or not _find_sign(values[name]):
+            decades[name] = 0
+    targets = {n for each in listed if each.field in task.spec.target.fields for n in each.names}
+    has_wide_target = any(decades[name] >= MANY_DECADES for name in targets)
+    wide = []
+    for name, count in decades.items():
+        follows_target = has_wide_target and name not in targets and _find_sign(values[name])
+        if count >= (SOME_DECADES if follows_target else MANY_DECADES):
+            wide.append(name)
+    return wide
+
+
+def _expand_request(listed: Sequence[_Channels], request: Mapping[str, float]) -> dict[str, float]:
+    """Replace the names of whole fields by their variables. A variable's own entry wins."""
+    known = {name: [name] for channels in listed for name in channels.names}
+    for channels in listed:
+        for name in (channels.field.name, _name_variable(channels.field)):
+            known.setdefault(name, channels.names)
+    if unknown := [name for name in request if name not in known]:
+        what = f"{LOG} names {unknown[0]!r}, which is no normalized input or target of real numbers"
+        raise ConfigError(what, setting=LOG, remedy=nearest(unknown[0], known))
+    thresholds = {}
+    for name in sorted(request, key=lambda name: -len(known[name])):
+        thresholds |= dict.fromkeys(known[name], request[name])
+    return thresholds
+
+
+def _choose_threshold(values: Doubles) -> float:
+    """Return a power of ten, so that other samples or processors rarely change it."""
+    sizes = abs(values[values != 0])
+    if len(sizes) == len(values) and _find_sign(values):
+        threshold = MARGIN * sizes.min()
+    else:
+        threshold = np.quantile(sizes, LINEAR_FRACTION, method="lower")
+    threshold = max(threshold, sizes.max() / MAX_RATIO, np.finfo(np.float64).tiny * 10)
+    return float(f"1e{math.floor(math.log10(threshold))}")
+
+
+def _fit_variable(values: Doubles, threshold: float) -> tuple[float, int, float, float]:
+    """Return the threshold, the sign, the mean and the standard deviation."""
+    threshold = threshold or _choose_threshold(values)
+    z = LogScale((threshold,), (0,)).apply(values)
+    return threshold, _find_sign(values), float(z.mean()), float(z.std()) if np.ptp(z) else 1.0
+
+
+def fit_logs(
+    task: Task, training: Reader | Mixture, request: Mapping[str, float]
+) -> dict[str, FittedLog]:
+    """Return the scale of each field that has a logarithmic channel. Not collective.
+
+    Args:
+        request: The threshold of each column or field, or 0 to choose it. If it is empty, the
+            variables that spread over many decades are taken.
+
+    Raises:
+        ConfigError: A name is unknown.
+    """
+    listed = _list_channels(task, training.manifest)
+    if request:
+        thresholds = _expand_request(listed, request)
+        listed = [each for each in listed if not thresholds.keys().isdisjoint(each.names)]
+        values = _read_values(listed, training)
+    else:
+        stored = training.manifest.fields
+        listed = [each for each in listed if np.dtype(stored[each.field.name].dtype).itemsize > 1]
+        values = _read_values(listed, training)
+        thresholds = dict.fromkeys(_find_wide(task, listed, values), 0.0)
+    # One-hot columns and empty levels have no magnitudes that could give a threshold.
+    flags = [n for n, given in thresholds.items() if not given and np.isin(values[n], (0, 1)).all()]
+    if flags:
+        logger.info(f"{LOG} has no effect on {_join_names(flags)}: the values are only 0 or 1")
+    fitted = {
+        name: _fit_variable(values[name].astype(np.float64), thresholds[name])
+        for name in thresholds.keys() - flags
+        if len(values[name])
+    }
+    logs = {}
+    for channels in listed:
+        if fitted.keys().isdisjoint(channels.names):
+            continue
+        means, stds = (np.resize(each, len(channels.names)).tolist() for each in channels.scales)
+        linear = zip(channels.names, means, stds, strict=True)
+        rows = [fitted.get(name, (0.0, 0, mean, std)) for name, mean, std in linear]
+        limits, signs, mean, std = zip(*rows, strict=True)
+        logs[channels.field.name] = FittedLog(LogScale(limits, signs), mean, std)
+    return logs
+
+
+def name_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> str:
+    """List the columns and fields that `fit_logs` has chosen, for a message."""
+    names = []
+    for channels in _list_channels(task, manifest):
+        if fitted := logs.get(channels.field.name):
+            is_log = fitted.scale.is_log
+            whole = _name_variable(channels.field)
+            if is_log.all() and channels.names[0] == f"{whole}[0]":
+                names.append(whole)
+            else:
+                names += [channels.names[channel] for channel in np.flatnonzero(is_log)]
+    return _join_names(list(dict.fromkeys(names)))
+
+
+def _join_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(map(repr, names[:MAX_NAMED])) + more
