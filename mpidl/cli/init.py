@@ -12,6 +12,7 @@ import shlex
 import tomllib
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -170,7 +171,9 @@ def _warn_of_scales(args: InitCommand) -> list[str]:
 
     warnings: list[str] = []
     given = filter(None, (*args.data, args.validation, args.test))
-    for folder in (split for path in given for split in list_split_folders(path) or [path]):
+    folders = [split for path in given for split in list_split_folders(path) or [path]]
+    list_warnings = partial(list_scale_warnings, decades={})
+    for folder in sorted(folders, key=lambda folder: folder.name != "train"):
         # Later steps report an unusable dataset, and choose transforms for the inputs of a table.
         with suppress(MpidlError), SurveyReader(folder, verify=False) as reader:
             fields = reader.fields.items()
@@ -179,7 +182,7 @@ def _warn_of_scales(args: InitCommand) -> list[str]:
             ]
             labels = args.label or [n for n, f in fields if f.role == "label"]
             names = [name for name in reader.fields if name in (*features, *labels)]
-            warnings += list_scale_warnings(reader, names)
+            warnings += list_warnings(reader, names)
     for text in warnings:
         logger.warning(text)
     return warnings

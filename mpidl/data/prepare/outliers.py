@@ -1,16 +1,21 @@
 """Finds the few samples that determine the scale of a field, as those of a diverged run do.
 
 The size of a sample is the root mean square of its deviation from the usual mean, in each named
-channel. A sample is an outlier if its size exceeds the upper quartile `MAX_SIZE_RATIO` times.
+channel. A sample is an outlier if its size exceeds the upper quartile `MAX_SIZE_RATIO` times,
+and its values are larger than usual. Values over many decades, which get `data.log`, are not.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
+from mpidl.data.schema.decades import MANY_DECADES, count_decades
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field, has_overflowed, is_cut
 from mpidl.data.schema.manifest import NAME
@@ -23,6 +28,7 @@ from mpidl.data.sources.layout.places import is_run_name
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import MpidlError
+from mpidl.files import write_value
 from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.log import logger
 
@@ -33,6 +39,8 @@ SEARCH_BYTES = 2 << 30  # of a larger field, evenly spaced samples are searched
 MAX_SAMPLE_BYTES = 128 << 20  # measuring a sample takes about ten times its memory
 MAX_SEARCHED = 1 << 20  # samples
 MAX_OMITTED_RANGES = 50  # in a remedy; a heavy tail has thousands of scattered outliers
+KEPT_VALUES = 1 << 21
+MIN_EVENTS = 5  # separate stretches of large samples, which make a heavy tail
 SURVEYED = 256  # samples that decide whether to search
 
 
@@ -47,7 +55,7 @@ def describe_overflow(
             is_searchable
             and reader
             and first < len(reader)
-            and (details := _search(reader, name, first))
+            and (details := _search(reader, name, first, {}))
         ):
             return text + details
     if first:
@@ -65,17 +73,24 @@ def warn_of_overflows(fields: Mapping[str, Field], where: Path | str) -> None:
             logger.warning(describe_overflow(name, where))
 
 
-def list_scale_warnings(reader: Reader, names: Iterable[str]) -> Iterator[str]:
-    """Yield a warning for each field whose scale is lost, or is determined by a few samples."""
+def list_scale_warnings(
+    reader: Reader, names: Iterable[str], decades: dict[str, Exact] | None = None
+) -> Iterator[str]:
+    """Yield a warning for each field whose scale is lost, or is determined by a few samples.
+
+    Args:
+        decades: Carries the spread of each field from the training set to the smaller splits.
+    """
+    decades = {} if decades is None else decades
     copies = reader.manifest.copies  # a label and its past share all steps but the first and last
     reported = set()
     for name in sorted(names, key=copies.__contains__):
-        if copies.get(name) not in reported and (text := _check_scale(reader, name)):
+        if copies.get(name) not in reported and (text := _check_scale(reader, name, decades)):
             reported.add(name)
             yield text
 
 
-def _check_scale(reader: Reader, name: str) -> str:
+def _check_scale(reader: Reader, name: str, decades: dict[str, Exact]) -> str:
     field = reader.manifest.fields[name]
     if field.sample_bytes > MAX_SAMPLE_BYTES:
         logger.notice(f"the samples of {name!r} are too large to be searched for outliers")
@@ -85,9 +100,9 @@ def _check_scale(reader: Reader, name: str) -> str:
     if not (field.statistics and field.dtype.startswith("float")):
         return ""
     count = min(SURVEYED, max(8, READ_BYTES // field.sample_bytes))
-    usual = _measure(reader, name, _spread(0, len(reader), count))[1]
+    usual = _measure(reader, name, _spread(0, len(reader), count)).usual
     is_suspect = (_list_scales(field).ravel() > MAX_SIZE_RATIO * usual).any()
-    if not (is_suspect and (details := _search(reader, name, 0))):
+    if not (is_suspect and (details := _search(reader, name, 0, decades))):
         return ""
     what = f"a few samples determine the scale of {name!r} in {reader.folder}"
     return f"{what}, so a model cannot resolve the others{details}"
@@ -107,47 +122,115 @@ def _spread(start: int, stop: int, count: int) -> Indices:
     return np.linspace(start, stop - 1, min(count, stop - start)).round().astype(np.int64)
 
 
-def _measure(reader: Reader, name: str, samples: Indices) -> tuple[Exact, Exact, Exact]:
-    """Return the sizes (n, channels), their upper quartiles, and each sample's largest value."""
+class _Measures(NamedTuple):
+    """Properties of some samples, with a last axis for the channels.
+
+    Attributes:
+        sizes: The size of each sample.
+        usual: The upper quartile of the sizes; infinite for a channel that is mostly constant.
+        peaks: The largest magnitude in each sample.
+        values: Some of the values, with NaN for missing ones.
+    """
+
+    sizes: Exact
+    usual: Exact
+    peaks: Exact
+    values: Exact
+
+
+def _measure(reader: Reader, name: str, samples: Indices) -> _Measures:
     field = reader.manifest.fields[name]
     kept = np.broadcast_shapes(_list_scales(field).shape, (1,) * len(field.shape))
     pooled = tuple(axis for axis, size in enumerate(kept, 1) if size == 1)
     step = max(1, READ_BYTES // field.sample_bytes)
+    stride = 2 * (len(samples) * math.prod(field.shape) // KEPT_VALUES) + 1
     single = reader.reopen([name])
     parts = []
     for numbers in np.split(samples, range(step, len(samples), step)):
         runs = np.split(numbers, np.flatnonzero(np.diff(numbers) > 1) + 1)
         stored = single.read([(int(run[0]), int(run[-1]) + 1) for run in runs])[name]
-        values = np.ma.masked_invalid(with_nan(stored, field.fill).astype(np.float64), copy=False)
-        peaks = abs(values).reshape(len(values), -1).max(axis=1).filled(0)
+        stored = with_nan(stored, field.fill).astype(np.float64)
+        points = np.moveaxis(stored, pooled, range(1, len(pooled) + 1))
+        points = points.reshape(len(stored), -1, math.prod(kept))
+        values = np.ma.masked_invalid(points, copy=False)
         bounded = values.clip(-HUGE, HUGE)
-        parts.append((bounded.mean(pooled), bounded.var(pooled), peaks))
-    means, variances, peaks = map(np.ma.concatenate, zip(*parts, strict=True))
+        some = points.reshape(-1, math.prod(kept))[::stride].copy()
+        parts.append((bounded.mean(1), bounded.var(1), abs(values).max(1), some))
+    means, variances, peaks, kept_values = map(np.ma.concatenate, zip(*parts, strict=True))
     center = np.ma.median(means, axis=0)  # type: ignore[no-untyped-call]
-    squares = variances + (means - center) ** 2
-    sizes = np.sqrt(squares.filled(0)).reshape(len(samples), -1)
+    sizes = np.sqrt((variances + (means - center) ** 2).filled(0))
     usual = np.quantile(sizes, 0.75, axis=0, method="lower")
-    return sizes, np.where(usual > 0, usual, np.inf), np.asarray(peaks)  # 0: the field is sparse
+    return _Measures(sizes, np.where(usual > 0, usual, np.inf), peaks.filled(0), kept_values.data)
 
 
-def _search(reader: Reader, name: str, first: int) -> str:
+def _find_outliers(field: Field, measures: _Measures, decades: Exact) -> NDArray[np.bool_]:
+    """Return a mask (samples, channels), given the decades that each channel spreads over."""
+    sizes, usual, peaks, _ = measures
+    # On a logarithmic scale, an outlier is twice the usual range above the others.
+    ratios = np.where(decades >= MANY_DECADES, 100 ** decades.clip(max=50), MAX_SIZE_RATIO)
+    usual_peaks = np.quantile(peaks, 0.75, axis=0, method="lower")
+    if field.units and not field.columns:  # levels of one variable, of which some are nearly 0
+        usual_peaks = usual_peaks.max()
+    return np.asarray(((sizes > ratios * usual) & (peaks > usual_peaks)) | (peaks >= HUGE))
+
+
+def _is_heavy_tail(ratios: Exact, numbers: Indices) -> bool:
+    """Return whether large samples look like rare events, such as an ignition or heavy rain.
+
+    Their sizes continue those of the others, and they recur or subside, unlike a divergence.
+
+    Args:
+        ratios: The size of each sample relative to the usual one.
+        numbers: The position of each sample in its source.
+    """
+    ratios = ratios[np.argsort(numbers)]
+    tail = np.sort(ratios[ratios >= 1])
+    if not len(tail) or (tail[1:] > MAX_SIZE_RATIO * tail[:-1]).any():
+        return False
+    ends = np.flatnonzero(np.diff(1 * (ratios > MAX_SIZE_RATIO), append=0) < 0)
+    return len(ends) >= MIN_EVENTS or bool((MAX_SIZE_RATIO * ratios[ends] < tail[-1]).all())
+
+
+def _search(reader: Reader, name: str, first: int, decades: dict[str, Exact]) -> str:
     """Return the end of a warning, with the outliers and the remedy; "" if there are none."""
-    count = min(MAX_SEARCHED, max(8, SEARCH_BYTES // reader.manifest.fields[name].sample_bytes))
+    field = reader.manifest.fields[name]
+    count = min(MAX_SEARCHED, max(8, SEARCH_BYTES // field.sample_bytes))
     samples = _spread(first, len(reader), count)
-    sizes, usual, peaks = _measure(reader, name, samples)
-    is_outlier = (sizes > MAX_SIZE_RATIO * usual).any(axis=1) | (peaks >= HUGE)
-    outliers = samples[is_outlier]
+    measures = _measure(reader, name, samples)
+    channels = len(measures.usual)
+    if len(decades.get(name, ())) != channels:
+        is_grid = len(field.shape) > 1 and not field.columns
+        decades[name] = np.array([count_decades(v, is_grid=is_grid) for v in measures.values.T])
+    is_outlier = _find_outliers(field, measures, decades[name])
     text = ""
-    remedy = "omit the run that has diverged with --sel of 'mpidl index'"
-    if len(outliers):
-        text = (
-            f": {len(outliers):,} sample(s) from {outliers[0]} on are far too large, and sample "
-            f"{outliers[peaks[is_outlier].argmax()]} reaches {peaks[is_outlier].max():.3g}"
-        )
-        remedy = f"if a run has diverged, {_advise_omitting(reader, outliers)}"
+    remedy = "if a run has diverged, omit it with --sel of 'mpidl index'"
+    if is_outlier.any():
+        text, remedy = _describe_outliers(reader, name, samples, measures, is_outlier)
+    elif (decades[name] >= MANY_DECADES).any() and not has_overflowed(field):
+        return ""
     if len(samples) < len(reader) - first:
         text += f" (only {len(samples):,} evenly spaced samples were searched)"
-    return text and f"{text}\n  what to do: {remedy}; otherwise rescale the field"
+    return text and f"{text}\n  what to do: {remedy}"
+
+
+def _describe_outliers(
+    reader: Reader, name: str, samples: Indices, measures: _Measures, is_outlier: NDArray[np.bool_]
+) -> tuple[str, str]:
+    """Return the finding and its remedy."""
+    field = reader.manifest.fields[name]
+    outliers = samples[is_outlier.any(axis=1)]
+    channels = np.flatnonzero(is_outlier.any(axis=0))
+    peaks = np.where(is_outlier, measures.peaks, 0).max(axis=1)
+    largest = f"sample {samples[peaks.argmax()]} reaches {peaks.max():.3g}"
+    names = [field.columns[channel] for channel in channels] if field.columns else [name]
+    rescale = f"put the values on a logarithmic scale with data.log = {write_value(names)}"
+    origins = find_origins(reader)
+    numbers = samples if origins is None else origins.numbers.take(samples)
+    ratios = measures.sizes / measures.usual
+    if peaks.max() < HUGE and all(_is_heavy_tail(ratios[:, n], numbers) for n in channels):
+        return f": it has a heavy tail of {len(outliers):,} sample(s), and {largest}", rescale
+    text = f": {len(outliers):,} sample(s) from {outliers[0]} on are far too large, and {largest}"
+    return text, f"if a run has diverged, {_advise_omitting(reader, outliers)}; otherwise {rescale}"
 
 
 def _read_runs(reader: Reader, origins: SampleOrigins | None) -> Iterator[tuple[str, np.ndarray]]:

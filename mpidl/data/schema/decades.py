@@ -5,18 +5,30 @@ from __future__ import annotations
 import numpy as np
 
 MANY_DECADES = 3.0
+MAX_GRID_DECADES = 15
 MIN_VALUES = 30
 
 
-def count_decades(values: np.ndarray) -> float:
+def find_common_sign(values: np.ndarray) -> int:
+    """Return 1 or -1 if the values that are not 0 all have that sign; otherwise 0."""
+    return int((values > 0).any()) - int((values < 0).any())
+
+
+def count_decades(values: np.ndarray, *, is_grid: bool) -> float:
     """Return the decades between the 10th and the 90th percentile of the nonzero magnitudes.
 
     The values on both sides of the median must spread too, or the result is reduced. Ordinary
     values with a tail of huge or tiny ones, as from a diverged run, thus span few decades.
+
+    Args:
+        is_grid: Whether the values are points of a field. Around a pulse or a wave, a solver leaves
+            tiny values without meaning. So a field with both signs or an extreme range gives 0.
     """
     sizes = abs(values[np.isfinite(values) & (values != 0)].astype(np.float64))
     if len(sizes) < MIN_VALUES:
         return 0.0
     steps = np.diff(np.log10(np.quantile(sizes, (0.1, 0.3, 0.5, 0.7, 0.9), method="nearest")))
+    if is_grid and (steps.sum() > MAX_GRID_DECADES or not find_common_sign(values)):
+        return 0.0
     # In log-uniform data each middle step is a quarter of the span, and in log-normal data a fifth.
     return float(min(steps.sum(), 6 * steps[1], 6 * steps[2]))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from mpidl.data.schema.axes import PAST, channel_shape
-from mpidl.data.schema.decades import MANY_DECADES, count_decades
+from mpidl.data.schema.decades import MANY_DECADES, count_decades, find_common_sign
 from mpidl.data.schema.field import MAX_CHANNELS, is_cut
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
@@ -28,7 +28,6 @@ from mpidl.task.rollout import Rollout
 SURVEY_VALUES = 1 << 22
 SURVEY_SAMPLES = 4  # at least, however large they are
 SOME_DECADES = 1.5  # for an input of a logarithmic target, which is often a power of it
-MAX_GRID_DECADES = 15  # a field with more is a pulse whose tails underflow
 MARGIN = 1e-3  # the threshold of values that avoid 0, relative to the smallest
 LINEAR_FRACTION = 0.02  # of the nonzero values that may be below the threshold, if they reach 0
 MAX_RATIO = 1e100  # of the largest value to the threshold, so that its square is finite
@@ -124,24 +123,17 @@ def _read_values(listed: Sequence[_Channels], training: Reader | Mixture) -> dic
     return {variable: np.concatenate(columns) for variable, columns in parts.items()}
 
 
-def _find_sign(values: np.ndarray) -> int:
-    return int((values > 0).any()) - int((values < 0).any())
-
-
 def _find_wide(
     task: Task, listed: Sequence[_Channels], values: Mapping[str, np.ndarray]
 ) -> list[str]:
     """Return the variables that spread over many decades."""
-    decades = {name: count_decades(sample) for name, sample in values.items()}
-    for name in (name for channels in listed if channels.is_grid for name in channels.names):
-        # Around a pulse or a wave, a solver leaves tiny values that carry no information.
-        if decades[name] > MAX_GRID_DECADES or not _find_sign(values[name]):
-            decades[name] = 0
+    grids = {name for channels in listed if channels.is_grid for name in channels.names}
+    decades = {name: count_decades(values[name], is_grid=name in grids) for name in values}
     targets = {n for each in listed if each.field in task.spec.target.fields for n in each.names}
     has_wide_target = any(decades[name] >= MANY_DECADES for name in targets)
     wide = []
     for name, count in decades.items():
-        follows_target = has_wide_target and name not in targets and _find_sign(values[name])
+        follows_target = has_wide_target and name not in targets and find_common_sign(values[name])
         if count >= (SOME_DECADES if follows_target else MANY_DECADES):
             wide.append(name)
     return wide
@@ -165,7 +157,7 @@ def _expand_request(listed: Sequence[_Channels], request: Mapping[str, float]) -
 def _choose_threshold(values: Doubles) -> float:
     """Return a power of ten, so that other samples or processors rarely change it."""
     sizes = abs(values[values != 0])
-    if len(sizes) == len(values) and _find_sign(values):
+    if len(sizes) == len(values) and find_common_sign(values):
         threshold = MARGIN * sizes.min()
     else:
         threshold = np.quantile(sizes, LINEAR_FRACTION, method="lower")
@@ -177,7 +169,12 @@ def _fit_variable(values: Doubles, threshold: float) -> tuple[float, int, float,
     """Return the threshold, the sign, the mean and the standard deviation."""
     threshold = threshold or _choose_threshold(values)
     z = LogScale((threshold,), (0,)).apply(values)
-    return threshold, _find_sign(values), float(z.mean()), float(z.std()) if np.ptp(z) else 1.0
+    return (
+        threshold,
+        find_common_sign(values),
+        float(z.mean()),
+        float(z.std()) if np.ptp(z) else 1.0,
+    )
 
 
 def fit_logs(
