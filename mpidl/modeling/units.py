@@ -204,9 +204,7 @@ class UnitConverter:
         """Return the input fields on the host, with NaN replaced as in training."""
         complete = {}
         for field in self.spec.features:
-            array = host_array(arrays[field.name])
-            if field.missing:
-                array = np.where(np.isnan(array), np.array(field.fill_values, np.float32), array)
+            array = field.impute(host_array(arrays[field.name]))
             if self.model.takes_ids and array.size and array.dtype.kind == "f":
                 what = f"the model takes integer ids, but got {array.dtype}"
                 raise DataError(what, column=field.name, remedy="convert them to int64")

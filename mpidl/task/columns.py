@@ -67,3 +67,16 @@ def name_elements(spec: InputSpec, fields: Sequence[FieldSpec]) -> list[tuple[st
             suffix = f"[{','.join(map(str, index))}]" if math.prod(shape) > 1 else ""
             elements += [(column.name + suffix, column.units) for column in columns]
     return elements
+
+
+def describe_columns(spec: InputSpec) -> dict[str, list[dict[str, object]]]:
+    """Return "input_columns" and "output_columns" for the metadata of a server or an export."""
+    sides = {"input_columns": spec.features}
+    if spec.task in ("regression", "multilabel"):
+        sides["output_columns"] = spec.target.fields
+    return {
+        side: [
+            column._asdict() | {"field": column.field.name} for column in list_columns(spec, fields)
+        ]
+        for side, fields in sides.items()
+    }

@@ -62,6 +62,7 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         repeated_over: The grid of the other inputs, if this one's values are constant channels.
         log: The scale of `data.log`, to which `mean` and `std` then refer.
         linear_scales: With `log`, the mean and the standard deviation in the data's units.
+        imputed_as: The dtype in which training has imputed `missing`. Up to 0.12.0 it is not known.
     """
 
     name: str
@@ -82,6 +83,7 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     repeated_over: Shape | UnsetType = UNSET
     log: LogScale | UnsetType = UNSET
     linear_scales: tuple[Numbers, Numbers] | UnsetType = UNSET
+    imputed_as: str | UnsetType = UNSET
 
     @cached_property  # read for every batch
     def arrangement(self) -> FieldAxes:
@@ -112,12 +114,34 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         """Undo `to_model`."""
         return self.arrangement.from_model(samples)
 
-    @property
+    @cached_property  # read for every batch
     def fill_values(self) -> Sequence[Any]:
         """The values of `missing`, nested so that they broadcast against a stored sample."""
-        if not self.permutation or len(self.missing) < 2:
-            return self.missing
-        return list(np.reshape(self.missing, self.arrangement.level_shape).tolist())
+        values = self.missing
+        if self.imputed_as == "float32":  # inputs in float64 must get the same numbers
+            values = tuple(np.array(values, np.float32).tolist())
+        if not self.permutation or len(values) < 2:
+            return values
+        return list(np.reshape(values, self.arrangement.level_shape).tolist())
+
+    @cached_property
+    def fill_array(self) -> np.ndarray:
+        """`fill_values` in the precision of the training data."""
+        return np.array(self.fill_values, "float64" if self.imputed_as == "float64" else "float32")
+
+    @cached_property
+    def gap_markers(self) -> Numbers:
+        """The values by which the encoding of a table recognizes gaps; NaN if it does not.
+
+        It compares in float32, so a mean that was imputed in float64 counts as an ordinary value.
+        """
+        fill = self.fill_array.ravel()
+        with np.errstate(over="ignore"):
+            return tuple(np.where(fill == fill.astype(np.float32), fill, np.nan).tolist())
+
+    def impute(self, samples: np.ndarray) -> np.ndarray:
+        """Return stored samples with NaN replaced as in training."""
+        return np.where(np.isnan(samples), self.fill_array, samples) if self.missing else samples
 
     @property
     def is_integer(self) -> bool:
@@ -153,7 +177,8 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     ) -> FieldSpec:
         """Create the spec of a field of the training data."""
         shared = ("shape", "units", "reference", "columns", "missing", "present")
-        return FieldSpec(name, mean=mean, std=std, **{key: getattr(field, key) for key in shared})
+        spec = FieldSpec(name, mean=mean, std=std, **{key: getattr(field, key) for key in shared})
+        return msgspec.structs.replace(spec, imputed_as=field.dtype) if field.missing else spec
 
     def check(self, manifest: Manifest, where: str) -> None:
         """Check that a dataset has this field.
@@ -344,7 +369,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         for field in self.features:
             rows = arrays[field.name].reshape(-1, math.prod(field.shape))
             parts.append(field.to_log(rows))
-            masks.append(find_imputed(rows, field.fill_values))
+            masks.append(find_imputed(rows, field.gap_markers))
         return np.concatenate(parts, axis=1, dtype=np.float64), np.concatenate(masks, axis=1)
 
     @cached_property  # read for every batch
@@ -485,7 +510,9 @@ def _field_named_as(field: FieldSpec, other: FieldSpec) -> FieldSpec:
     reference = field.reference
     if other.reference:  # later releases record more metadata for the same data
         reference = {**other.reference, **(field.reference or {})}
-    field = msgspec.structs.replace(field, axis_names=other.axis_names, levels=other.levels)
+    field = msgspec.structs.replace(
+        field, axis_names=other.axis_names, levels=other.levels, imputed_as=other.imputed_as
+    )
     return msgspec.structs.replace(field, columns=columns, shape=shape, reference=reference)
 
 

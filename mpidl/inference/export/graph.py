@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from mpidl.extras import load_extra
 from mpidl.nn import Layer
@@ -37,15 +37,16 @@ class OperatorGraph(ABC):
     """The operations that preprocessing and postprocessing need, on tensors that have names."""
 
     scope = ""
-    data_dtype: type[np.floating] = np.float32  # of values in the data's units
+    data_dtype: type[np.floating] = np.float32  # of predicted values
+    normalized_dtype: type[np.floating] = np.float32  # around the network and its skip path
 
     @abstractmethod
     def input(self, name: str, shape: Shape, dtype: DTypeLike) -> Value:
         """Declare a graph input of shape (batch, *shape)."""
 
-    @abstractmethod
     def constant(self, array: NDArray[Any]) -> str:
-        """Add a constant and return its name."""
+        """Add a constant and return its name. Floats are stored as float32."""
+        return self.typed_constant(array, np.float32 if array.dtype.kind == "f" else array.dtype)
 
     @abstractmethod
     def node(self, operator: str, inputs: Sequence[str], **attributes: Any) -> str:
@@ -59,9 +60,31 @@ class OperatorGraph(ABC):
     def cast(self, name: str, dtype: DTypeLike) -> str:
         """Cast a tensor to `dtype` and return the result's name."""
 
-    def data_constant(self, array: NDArray[Any]) -> str:
-        """Add a constant in `data_dtype` and return its name."""
-        return self.constant(array)
+    @abstractmethod
+    def typed_constant(self, values: ArrayLike, dtype: DTypeLike) -> str:
+        """Add a constant of exactly this dtype and return its name."""
+
+    def constant_like_input(self, values: np.ndarray, dtype: DTypeLike) -> str:
+        """Add a constant of `dtype`, which is rounded to float32 if the latest input has that."""
+        return self.typed_constant(values, dtype)
+
+    def combine(
+        self, operator: str, name: str, values: ArrayLike, dtype: DTypeLike = np.float64
+    ) -> str:
+        """Add an operator on a tensor of `dtype` and a constant, and return the output's name."""
+        return self.node(operator, [name, self.typed_constant(values, dtype)])
+
+    def as_dtype(self, x: Value, dtype: DTypeLike) -> Value:
+        """Cast a value to `dtype`."""
+        return Value(self.cast(x.name, dtype), x.shape)
+
+    def asinh(self, name: str) -> str:
+        """Add the inverse hyperbolic sine of a float64 tensor."""
+        return self.node("Asinh", [name])
+
+    def sinh(self, name: str) -> str:
+        """Add the hyperbolic sine of a float64 tensor."""
+        return self.node("Sinh", [name])
 
     def apply(self, operator: str, x: Value, *others: str, **attributes: Any) -> Value:
         """Add an operator whose output has the shape of `x`."""
@@ -98,15 +121,20 @@ class OnnxGraph(OperatorGraph):
     def _name(self, kind: str) -> str:
         return f"{self.scope}/{kind}_{len(self._nodes) + len(self._constants)}"
 
-    def constant(self, array: NDArray[Any]) -> str:
-        """Add a constant and return its name. Floats are stored as float32."""
-        return self._store(array, np.float32 if array.dtype.kind == "f" else array.dtype)
+    # ONNX Runtime has Asinh and Sinh only for float32.
+    def asinh(self, name: str) -> str:
+        size = self.node("Abs", [name])
+        bounded = self.combine("Min", size, 1e100)  # its square is finite
+        root = self.node("Sqrt", [self.combine("Add", self.node("Mul", [bounded, bounded]), 1)])
+        total = self.node("Add", [size, self.node("Max", [root, size])])
+        return self.node("Mul", [self.node("Sign", [name]), self.node("Log", [total])])
 
-    def data_constant(self, array: NDArray[Any]) -> str:
-        return self._store(array, self.data_dtype)
+    def sinh(self, name: str) -> str:
+        powers = [self.node("Exp", [x]) for x in (name, self.node("Neg", [name]))]
+        return self.combine("Mul", self.node("Sub", powers), 0.5)
 
-    def _store(self, array: NDArray[Any], dtype: DTypeLike) -> str:
-        stored = np.array(array, dtype, order="C")
+    def typed_constant(self, values: ArrayLike, dtype: DTypeLike) -> str:
+        stored = np.array(values, dtype, order="C")
         name = self._name("constant")
         self.bytes += stored.nbytes
         self._constants.append(self._onnx.numpy_helper.from_array(stored, name))

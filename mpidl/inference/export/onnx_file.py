@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Mapping
-from contextlib import closing
 from typing import Any
 
 import numpy as np
 
 import mpidl
-from mpidl.comm.context import single_rank
-from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.files import writing
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
 from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph, Value
 from mpidl.inference.export.grid import resize_grid
 from mpidl.inference.export.layers import convert
+from mpidl.inference.export.probes import read_real_samples
 from mpidl.inference.export.tasks import (
     RAW,
     check_onnx_task,
@@ -32,14 +29,12 @@ from mpidl.inference.export.tasks import (
 )
 from mpidl.inference.export.transforms import convert_skip
 from mpidl.inference.export.verify import verify_program
-from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
-from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn import Model
-from mpidl.nn.verify.compare import count_samples
-from mpidl.storage import site_security, write_output
+from mpidl.storage import write_output
 from mpidl.task import Task
+from mpidl.task.columns import describe_columns
 
 NONE: Mapping[str, str] = {}
 IR_VERSION = 9  # the IR version that matches OPSET
@@ -81,7 +76,7 @@ class Onnx(Exporter):
             field.name: self._dtype(fields.get(field.name), real, ids=ids or field.is_integer)
             for field in predictor.task.spec.features
         }
-        samples = self._read_samples(predictor)
+        samples = read_real_samples(predictor, self.samples)
         program = build_program(predictor.model, predictor.task, dtypes, samples)
         units = {name: field.units for name, field in fields.items() if field.units}
         about = {"model": predictor.title, "checkpoint": predictor.digest}
@@ -91,28 +86,6 @@ class Onnx(Exporter):
         inputs = [f"{input_name(name, predictor.task)} ({dtypes[name]})" for name in names]
         outputs = [output.name for output in program.graph.output]
         return f"opset {OPSET}, from {', '.join(inputs)} to {', '.join(outputs)}"
-
-    def _read_samples(self, predictor: Predictor) -> Arrays | None:
-        """Return the samples on which the export is verified, or None if there are none."""
-        task, context = predictor.task, single_rank()
-        elements = sum(math.prod(field.shape) for field in task.spec.features)
-        if self.samples is not None:
-            with closing(open_samples([self.samples], task, context)) as source:
-                return source.read(0, count_samples(len(source), elements))
-        folder = next(iter(predictor.config.data.folders), "")
-        try:
-            task.check(load_manifest(folder), folder, needs_label=False)
-            # A few samples do not justify the checksums of a whole training set.
-            verify = site_security().require_signatures
-            with open_signed(folder, context, driver="posix", verify=verify) as reader:
-                reader.select([field.name for field in task.spec.features])
-                checked = CheckedReader(reader, task.missing_in(reader.manifest.fields))
-                return checked.read(0, count_samples(len(reader), elements))
-        except MpidlError:
-            logger.notice(
-                "verifying the export on random inputs only; --samples DATA adds real ones"
-            )
-            return None
 
     def _dtype(self, field: Field | None, real: str, *, ids: bool) -> str:
         """Return an input's dtype: the requested dtype, else the dtype of the training data."""
@@ -139,7 +112,7 @@ def build_program(
     Args:
         dtypes: Dtype of each input, by field name.
         samples: Real samples on which the ONNX outputs are compared with the model's, by field
-            name. Random inputs are always compared too.
+            name. Generated inputs are always compared too.
 
     Raises:
         ConfigError: A layer, the task or the dtypes cannot be exported, the model is too large, or
@@ -153,12 +126,16 @@ def build_program(
     graph = OnnxGraph()
     if model.runtime.precision == "float64":  # ONNX Runtime lacks many float64 operators
         graph.data_dtype = np.float64
+        if task.spec.fitted.skip:
+            graph.normalized_dtype = np.float64
         logger.notice("the ONNX model normalizes in float64, but its layers compute in float32")
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
     if x.fields and not model.layers[0].field_shapes:
         x = join_rows(graph, x)
 
     def network(x: Value) -> Value:
+        if graph.normalized_dtype is not np.float32:
+            x = graph.as_dtype(x, np.float32)
         for layer in model.layers:
             x = convert(graph, layer, x)
         return x
@@ -167,7 +144,7 @@ def build_program(
     x = network(x) if skip is None else convert_skip(graph, x, skip, network)
     for name, (value, dtype) in convert_predictions(graph, task, x).items():
         graph.output(name, value, dtype)
-    graph.output(RAW, x, np.float32)
+    graph.output(RAW, graph.as_dtype(x, np.float32), np.float32)
     if graph.bytes > MAX_BYTES:
         raise _too_large(graph.bytes)
     program = onnx.helper.make_model(
@@ -206,7 +183,7 @@ def _check_dtypes(dtypes: Mapping[str, str], *, ids: bool) -> None:
 def describe(
     program: Any, task: Task, about: Mapping[str, str], units: Mapping[str, str] = NONE
 ) -> None:
-    """Write the task, field names, class names and units into an ONNX model's metadata.
+    """Write the task, fields, columns, class names and units into an ONNX model's metadata.
 
     Args:
         program: An `onnx.ModelProto`; its `metadata_props` are set.
@@ -221,6 +198,7 @@ def describe(
         "targets": json.dumps([field.name for field in target.fields]),
         **about,
     }
+    entries |= {side: json.dumps(columns) for side, columns in describe_columns(spec).items()}
     if target.class_names:
         entries["class_names"] = json.dumps(target.class_names)
     used = {field.name: units[field.name] for field in (*spec.features, *target.fields)

@@ -11,6 +11,8 @@ import numpy as np
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.task import FieldSpec
+from mpidl.task.columns import describe_columns
+from mpidl.task.log_scale import FORMULA
 from mpidl.task.spec import names_category
 from mpidl.task.transforms import InputTransforms
 
@@ -59,6 +61,7 @@ def describe_preprocessing(predictor: Predictor) -> dict[str, str]:
         "class_names": spec.target.class_names,
         "tiles": msgspec.to_builtins(spec.tiles or None),
         "transforms": _describe_transforms(spec.fitted),
+        **describe_columns(spec),
     }
     if spec.grids:
         description["grids"] = msgspec.to_builtins(spec.grids)
@@ -80,6 +83,8 @@ def _describe_field(field: FieldSpec, has_statistics: bool) -> Description:
         description["mean"] = field.mean[: len(field.std)]
         description["std"] = field.std
         description["missing"] = [value for value in field.missing if np.isfinite(value)]
+    if field.log:
+        description["log"] = msgspec.to_builtins(field.log) | {"formula": FORMULA}
     return description
 
 

@@ -5,17 +5,22 @@ Inputs have the names, shapes and units of the dataset's fields. Outputs match `
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.field import is_cut
 from mpidl.errors import ConfigError
 from mpidl.inference.export.graph import OperatorGraph, Value
-from mpidl.inference.export.transforms import convert_forward_fill, convert_table
+from mpidl.inference.export.transforms import (
+    convert_forward_fill,
+    convert_inverse_log,
+    convert_log,
+    convert_table,
+)
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel, Segmentation
 from mpidl.task.language_model import LanguageModel
@@ -23,6 +28,7 @@ from mpidl.task.regression import Regression
 from mpidl.task.rollout import GridField, Rollout, join_scales
 
 RAW = "raw"  # the output of the model itself
+Precision = type[np.floating]
 Predictions = dict[str, tuple[Value, Any]]  # values and dtypes by name
 
 
@@ -76,29 +82,42 @@ def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
         ) from None
 
 
-def _impute(graph: OperatorGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value:
-    """Replace NaN with the field's imputation value."""
-    if not field.missing or np.dtype(dtype).kind != "f":
-        return raw
-    x = graph.cast(raw.name, np.float32)
-    missing = graph.constant(np.array(field.fill_values))
-    return Value(graph.node("Where", [graph.node("IsNaN", [x]), missing, x]), raw.shape)
+def _choose_precision(graph: OperatorGraph, field: FieldSpec, dtype: DTypeLike) -> Precision:
+    """Return the dtype in which an input is prepared. Some devices lack float64, or are slow."""
+    if field.log or np.float64 in (graph.data_dtype, graph.normalized_dtype):
+        return np.float64
+    if field.imputed_as == "float64" or not np.can_cast(dtype, np.float32):
+        return np.float64
+    return np.float32
 
 
-def _normalized(graph: OperatorGraph, raw: Value, field: FieldSpec) -> Value:
-    """Compute (raw - mean) / std, and return it in float32."""
+def _subtract_mean(
+    graph: OperatorGraph, x: str, mean: np.ndarray, field: FieldSpec, precision: Precision
+) -> str:
+    """Center the latest input, whose field is `field`, with the mean that `Scale` uses for it."""
+    if field.log or field.imputed_as == "float64" or graph.normalized_dtype is np.float64:
+        return graph.combine("Sub", x, mean, precision)
+    return graph.node("Sub", [x, graph.constant_like_input(mean, precision)])
+
+
+def _impute(graph: OperatorGraph, raw: Value, field: FieldSpec, precision: Precision) -> Value:
+    """Cast an input to `precision`, and replace NaN with the field's imputation value."""
+    x = graph.cast(raw.name, precision)
+    if field.missing:
+        missing = graph.typed_constant(field.fill_array, precision)
+        x = graph.node("Where", [graph.node("IsNaN", [x]), missing, x])
+    return Value(x, raw.shape)
+
+
+def _normalized(graph: OperatorGraph, raw: Value, field: FieldSpec, precision: Precision) -> Value:
+    """Apply `data.log` and (x - mean) / std to a tensor of `precision`."""
     mean, std = np.array(field.mean), np.array(field.std)
     mean = mean if len(std) > 1 else mean[:1]  # as `Scale` does, with which the model was trained
-    x = Value(graph.cast(raw.name, graph.data_dtype), raw.shape)
+    x = convert_log(graph, raw.name, field.log) if field.log else raw.name
     if (mean != 0).any() or (std != 1).any():
-        x = graph.apply("Sub", x, graph.data_constant(mean))
-        x = graph.apply("Mul", x, graph.data_constant(1.0 / std))
-    return Value(_convert(graph, x.name, np.float32), x.shape)
-
-
-def _convert(graph: OperatorGraph, name: str, dtype: type[np.floating]) -> str:
-    """Cast between the dtypes of the data and the network, if they differ."""
-    return name if graph.data_dtype is np.float32 else graph.cast(name, dtype)
+        x = _subtract_mean(graph, x, mean, field, precision)
+        x = graph.combine("Mul", x, 1.0 / std, precision)
+    return graph.as_dtype(Value(x, raw.shape), graph.normalized_dtype)
 
 
 def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) -> Value:
@@ -111,13 +130,15 @@ def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bo
         if ids:
             name = graph.cast(raw.name, np.int64)
             return graph.as_samples(Value(name, raw.shape), task.input_shape)
-        raw = _impute(graph, raw, field, dtypes[field.name])
+        precision = _choose_precision(graph, field, dtypes[field.name])
+        if not field.is_integer:
+            raw = _impute(graph, raw, field, precision)
         if task.spec.fitted.fills_forward and field.missing and is_cut(field):
-            raw = convert_forward_fill(graph, raw, field)
+            raw = convert_forward_fill(graph, raw, field, precision)
         if field.axes:
             raw = Value(graph.transpose(raw.name, 0, *(axis + 1 for axis in field.order)), ())
         if field.repeated_over:
-            parts.append(_repeated(graph, raw, field))
+            parts.append(_repeated(graph, raw, field, precision))
             continue
         single = len(task.spec.features) == 1 and not task.spec.apart
         shape = task.input_shape if single else channel_shape(field.model_shape, task.spec.layout)
@@ -125,7 +146,7 @@ def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bo
         if field.is_integer:
             parts.append(Value(graph.cast(part.name, np.int64), shape))
         else:
-            parts.append(_normalized(graph, part, field))
+            parts.append(_normalized(graph, part, field, precision))
     if task.spec.apart:
         return Value("", task.input_shape, tuple(part.name for part in parts))
     if len(parts) == 1:
@@ -134,24 +155,22 @@ def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bo
     return Value(joined, task.input_shape)
 
 
-def _repeated(graph: OperatorGraph, raw: Value, field: FieldSpec) -> Value:
+def _repeated(graph: OperatorGraph, raw: Value, field: FieldSpec, precision: Precision) -> Value:
     """Normalize a number or a vector, and broadcast it over the grid."""
     *space, channels = field.model_shape
-    point = _normalized(graph, graph.as_samples(raw, (*[1] * len(space), channels)), field)
-    zeros = graph.constant(np.zeros((*space, 1)))
+    point = graph.as_samples(raw, (*[1] * len(space), channels))
+    point = _normalized(graph, point, field, precision)
+    zeros = graph.typed_constant(np.zeros((*space, 1)), graph.normalized_dtype)
     return Value(graph.node("Add", [point.name, zeros]), field.model_shape)
 
 
 def _columns(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any]) -> Value:
     """Declare the input fields of a table, and encode their columns."""
-    assert task.spec.fitted.table is not None
-    names, fills = [], []
+    parts = []
     for field in task.spec.features:
         raw = graph.input(input_name(field.name, task), field.shape, dtypes[field.name])
-        names.append(_impute(graph, raw, field, dtypes[field.name]).name)
-        fills.append(np.resize(field.missing or np.nan, math.prod(field.shape)))
-    rows = join_rows(graph, Value("", (), tuple(names))).name
-    return convert_table(graph, rows, np.concatenate(fills), task.spec.fitted.table)
+        parts.append(graph.node("Flatten", [_impute(graph, raw, field, np.float64).name], axis=1))
+    return convert_table(graph, graph.node("Concat", parts, axis=1), task.spec)
 
 
 def _tokens(
@@ -162,25 +181,30 @@ def _tokens(
     raw = graph.input(input_name(field.name, task), task.input_shape, dtypes[field.name])
     if ids:
         return Value(graph.cast(raw.name, np.int64), raw.shape)
-    return _normalized(graph, raw, field)
+    return _normalized(graph, graph.as_dtype(raw, np.float32), field, np.float32)
 
 
 def _history(graph: OperatorGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bool) -> Value:
     """Declare the input frames of a rollout and concatenate them along the channel axis."""
     history = task.options.history
     by_name = {field.spec.name: field for group in task.field_groups for field in group}
+    needed = {_choose_precision(graph, f, dtypes[f.name]) for f in task.spec.features}
+    precision = np.float64 if np.float64 in needed else np.float32
     frames = {
-        stored.name: _declare_frames(graph, task, stored, by_name[stored.name], dtypes[stored.name])
-        for stored in task.spec.features
+        f.name: _declare_frames(graph, task, f, by_name[f.name], dtypes[f.name], precision)
+        for f in task.spec.features
     }
     parts = []
     for group in filter(None, task.field_groups):
         joined = graph.node("Concat", [frames[field.spec.name] for field in group], axis=-1)
         is_predicted = group[0].kind == "variable"
         mean, std = task.scales if is_predicted else join_scales(group)
-        joined = graph.node("Sub", [joined, graph.data_constant(mean)])
-        joined = graph.node("Mul", [joined, graph.data_constant(1.0 / std)])
-        joined = _convert(graph, joined, np.float32)
+        if len(frames) == 1:
+            joined = _subtract_mean(graph, joined, mean, group[0].spec, precision)
+        else:
+            joined = graph.combine("Sub", joined, mean, precision)
+        joined = graph.combine("Mul", joined, 1.0 / std, precision)
+        joined = graph.cast(joined, graph.normalized_dtype)
         last = len(task.frame)
         joined = graph.transpose(joined, 0, *range(2, last + 1), 1, last + 1)
         steps = history if is_predicted else 1
@@ -189,7 +213,12 @@ def _history(graph: OperatorGraph, task: Rollout, dtypes: Mapping[str, Any], ids
 
 
 def _declare_frames(
-    graph: OperatorGraph, task: Rollout, stored: FieldSpec, field: GridField, dtype: str
+    graph: OperatorGraph,
+    task: Rollout,
+    stored: FieldSpec,
+    field: GridField,
+    dtype: str,
+    precision: Precision,
 ) -> str:
     """Declare one input of a rollout, and return it as (n, steps, *grid, channels).
 
@@ -200,12 +229,14 @@ def _declare_frames(
     if field.timed:
         shape[field.order[0]] = steps
     raw = graph.input(input_name(stored.name, task), tuple(shape), dtype)
-    x = graph.cast(_impute(graph, raw, stored, dtype).name, graph.data_dtype)
+    x = _impute(graph, raw, stored, precision).name
     x = graph.transpose(x, 0, *(axis + 1 for axis in field.order))
+    x = graph.reshape(x, -1, steps, *(field.space or [1] * len(task.grid)), field.channels)
+    if stored.log:
+        x = convert_log(graph, x, stored.log)
     if field.space:
-        return graph.reshape(x, -1, steps, *task.grid, field.channels)
-    x = graph.reshape(x, -1, steps, *[1] * len(task.grid), field.channels)
-    return graph.node("Add", [x, graph.data_constant(np.zeros((*task.grid, 1)))])  # broadcast
+        return x
+    return graph.combine("Add", x, np.zeros((*task.grid, 1)), precision)  # broadcast
 
 
 def check_onnx_task(task: Task) -> None:
@@ -226,7 +257,7 @@ def check_onnx_task(task: Task) -> None:
 
 
 def _classes(graph: OperatorGraph, task: ClassTask, outputs: Value) -> Predictions:
-    probability = graph.apply("Softmax", outputs, axis=-1)
+    probability = graph.apply("Softmax", graph.as_dtype(outputs, np.float32), axis=-1)
     if isinstance(task, Segmentation) and (order := task.stored_order):
         moved = graph.transpose(probability.name, 0, *(axis + 1 for axis in order))
         probability = Value(moved, tuple(outputs.shape[axis] for axis in order))
@@ -235,7 +266,7 @@ def _classes(graph: OperatorGraph, task: ClassTask, outputs: Value) -> Predictio
 
 
 def _labels(graph: OperatorGraph, task: Multilabel, outputs: Value) -> Predictions:
-    probability = graph.apply("Sigmoid", outputs)
+    probability = graph.apply("Sigmoid", graph.as_dtype(outputs, np.float32))
     threshold = graph.constant(np.array(task.options.threshold))
     above = graph.apply("Greater", probability, threshold)
     label = Value(graph.cast(above.name, np.uint8), above.shape)
@@ -247,16 +278,21 @@ def _token(graph: OperatorGraph, task: LanguageModel, outputs: Value) -> Predict
     return {"token": (Value(name, outputs.shape[:-1]), np.int64)}
 
 
-def _denormalize(graph: OperatorGraph, y: Value, scales: Sequence[Any]) -> Value:
-    mean, std = scales
-    y = Value(_convert(graph, y.name, graph.data_dtype), y.shape)
-    y = graph.apply("Mul", y, graph.data_constant(np.asarray(std, np.float64)))
-    return graph.apply("Add", y, graph.data_constant(np.asarray(mean, np.float64)))
+def _denormalize(graph: OperatorGraph, y: Value, task: Regression | Rollout) -> Value:
+    """Return outputs in the data's units."""
+    mean, std = task.scales
+    scale = task._target_log
+    is_double = scale or np.float64 in (graph.data_dtype, graph.normalized_dtype)
+    precision = np.float64 if is_double else np.float32
+    x = graph.combine("Mul", graph.cast(y.name, precision), std, precision)
+    x = graph.combine("Add", x, mean, precision)
+    if scale:
+        x = convert_inverse_log(graph, x, scale)
+    return graph.as_dtype(Value(x, y.shape), graph.data_dtype)
 
 
 def _values(graph: OperatorGraph, task: Regression, outputs: Value) -> Predictions:
-    scales = task.scales if task.shape else [part[0] for part in task.scales]
-    value = _denormalize(graph, graph.as_samples(outputs, task.shape), scales)
+    value = _denormalize(graph, graph.as_samples(outputs, task.shape), task)
     field, *others = task.spec.target.fields
     if field.axes and not others:
         moved = graph.as_samples(value, tuple(field.shape[axis] for axis in field.order))
@@ -266,7 +302,7 @@ def _values(graph: OperatorGraph, task: Regression, outputs: Value) -> Predictio
 
 
 def _frame(graph: OperatorGraph, task: Rollout, outputs: Value) -> Predictions:
-    value = _denormalize(graph, outputs, task.scales)
+    value = _denormalize(graph, outputs, task)
     variable, *others = task.field_groups[0]
     if not others:  # several variables stay joined along the channel axis
         value = graph.as_samples(value, variable.spec.shape[1:])

@@ -2,61 +2,90 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from mpidl.inference.export.graph import OperatorGraph, Value
-from mpidl.task import FieldSpec
-from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, SkipSpec, TableEncoding
-
-
-def _apply(graph: OperatorGraph, operator: str, name: str, constant: NDArray[Any] | float) -> str:
-    return graph.node(operator, [name, graph.constant(np.array(constant))])
+from mpidl.task import FieldSpec, InputSpec
+from mpidl.task.log_scale import LN10, LogScale
+from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, SkipSpec
 
 
 def _take(graph: OperatorGraph, name: str, indices: NDArray[Any]) -> str:
     return graph.node("Gather", [name, graph.constant(indices)], axis=1)
 
 
-def convert_forward_fill(graph: OperatorGraph, windows: Value, field: FieldSpec) -> Value:
-    """Fill the imputed values of windows as `fill_forward` does."""
-    x = graph.cast(windows.name, np.float32)
+def convert_forward_fill(
+    graph: OperatorGraph, windows: Value, field: FieldSpec, dtype: DTypeLike
+) -> Value:
+    """Fill the imputed values of windows of `dtype` as `fill_forward` does."""
+    x = windows.name
     steps = np.arange(field.shape[0])
     for direction in (-1, 1):  # only gaps at the start remain for the second direction
         for power in range(int(steps[-1]).bit_length()):  # each round doubles the reach
-            is_missing = _apply(graph, "Equal", x, np.array(field.fill_values))
+            is_missing = graph.combine("Equal", x, field.fill_array, dtype)
             sources = np.clip(steps + direction * 2**power, 0, steps[-1])
             x = graph.node("Where", [is_missing, _take(graph, x, sources), x])
     return Value(x, windows.shape)
 
 
-def convert_table(
-    graph: OperatorGraph, rows: str, fill: NDArray[Any], table: TableEncoding
-) -> Value:
-    """Encode imputed rows as `TableEncoding.encode` does; `fill` has each column's replacement."""
-    is_missing = _apply(graph, "Equal", rows, fill)
+def _select_log_channels(graph: OperatorGraph, scale: LogScale, changed: str, linear: str) -> str:
+    if scale.is_log.all():
+        return changed
+    return graph.node("Where", [graph.constant(scale.is_log), changed, linear])
+
+
+def convert_log(graph: OperatorGraph, x: str, scale: LogScale) -> str:
+    """Repeat `LogScale.apply` on a float64 tensor."""
+    z = graph.combine("Div", graph.asinh(graph.combine("Div", x, scale.widths)), LN10)
+    return _select_log_channels(graph, scale, z, x)
+
+
+def convert_inverse_log(graph: OperatorGraph, z: str, scale: LogScale) -> str:
+    """Repeat `LogScale.keep_signs` and `LogScale.invert` on a float64 tensor."""
+    signs = np.array(scale.signs)
+    x = graph.combine("Mul", z, LN10 * scale.is_log)  # a linear channel would overflow
+    is_wrong = graph.combine("Greater", graph.combine("Mul", x, -signs), 0)
+    x = graph.node("Where", [is_wrong, graph.typed_constant(0, np.float64), x])
+    return _select_log_channels(graph, scale, graph.combine("Mul", graph.sinh(x), scale.widths), z)
+
+
+def convert_table(graph: OperatorGraph, rows: str, spec: InputSpec) -> Value:
+    """Encode imputed float64 rows as `InputSpec.join_columns` and `TableEncoding.encode` do.
+
+    Where values pile up, a ramp is narrower than the rounding error of its column in float32.
+    """
+    table = spec.fitted.table
+    assert table is not None
+    markers = [np.resize(f.gap_markers or np.nan, math.prod(f.shape)) for f in spec.features]
+    is_missing = graph.combine("Equal", rows, np.concatenate(markers))
+    if spec.column_log:
+        rows = convert_log(graph, rows, spec.column_log)
     center, scale, flagged = table.column_arrays
-    rows = _apply(graph, "Sub", rows, center.astype(np.float32))
-    rows = _apply(graph, "Sub", rows, center - center.astype(np.float32))  # constants are float32
-    rows = graph.node("Where", [is_missing, graph.constant(np.zeros(1)), rows])
-    scaled = _apply(graph, "Mul", rows, scale)
+    rows = graph.combine("Sub", rows, center)
+    rows = graph.node("Where", [is_missing, graph.typed_constant(0, np.float64), rows])
+    scaled = graph.combine("Mul", rows, scale)
     if table.is_limited:
-        angle = graph.node("Atan", [_apply(graph, "Div", scaled, SMOOTH_LIMIT)])  # cannot overflow
-        scaled = _apply(graph, "Mul", graph.node("Sin", [angle]), SMOOTH_LIMIT)
+        ratio = graph.combine("Div", scaled, SMOOTH_LIMIT)
+        squares = graph.combine("Add", graph.node("Mul", [ratio, ratio]), 1)
+        scaled = graph.node("Div", [scaled, graph.node("Sqrt", [squares])])
     parts = [scaled]
     if table.flagged:
-        parts.append(_take(graph, graph.cast(is_missing, np.float32), flagged))
+        parts.append(_take(graph, graph.cast(is_missing, np.float64), flagged))
     if table.ramps:
         columns, middles, slopes = table.ramp_arrays
         ramps = _take(graph, rows, columns)
-        ramps = _apply(graph, "Sub", ramps, middles)
-        ramps = _apply(graph, "Mul", ramps, slopes)
-        ramps = _apply(graph, "Min", ramps, RAMP_HEIGHT / 2)
-        parts.append(_apply(graph, "Max", ramps, -RAMP_HEIGHT / 2))
-    return Value(graph.node("Concat", parts, axis=1), (table.width,))
+        ramps = graph.combine("Sub", ramps, middles)
+        ramps = graph.combine("Mul", ramps, slopes)
+        ramps = graph.combine("Min", ramps, RAMP_HEIGHT / 2)
+        parts.append(graph.combine("Max", ramps, -RAMP_HEIGHT / 2))
+    encoded = Value(graph.node("Concat", parts, axis=1), (table.width,))
+    return graph.as_dtype(encoded, graph.normalized_dtype)
 
 
 def convert_skip(
@@ -64,15 +93,21 @@ def convert_skip(
 ) -> Value:
     """Return the outputs of a `SkipPath` around the layers that `network` converts."""
     arrays = skip.unpack()
+    dtype = graph.normalized_dtype
+    multiply = partial(graph.combine, "Mul", dtype=dtype)
+    # Collinear inputs have large weights that cancel, so a linear path is summed in float64.
+    sum_dtype = dtype if arrays.weights is None else np.float64
     changes = rows = graph.reshape(x.name, -1, arrays.width)
-    terms = [graph.constant(arrays.bias)]
+    terms = [graph.typed_constant(arrays.bias, sum_dtype)]
     if arrays.origin is not None:
-        latest = _apply(graph, "Mul", _take(graph, rows, arrays.latest), arrays.is_earlier)
-        changes = _apply(graph, "Mul", graph.node("Sub", [rows, latest]), arrays.scale)
-        terms.append(_apply(graph, "Mul", _take(graph, rows, arrays.origin), arrays.gain))
-        visible = _apply(graph, "Mul", changes, arrays.is_visible)
-        x = Value(graph.reshape(visible, -1, *x.shape), x.shape)
+        latest = multiply(_take(graph, rows, arrays.latest), arrays.is_earlier)
+        changes = multiply(graph.node("Sub", [rows, latest]), arrays.scale)
+        last = multiply(_take(graph, rows, arrays.origin), arrays.gain)
+        terms.append(graph.cast(last, sum_dtype))
+        x = Value(graph.reshape(multiply(changes, arrays.is_visible), -1, *x.shape), x.shape)
     if arrays.weights is not None:
-        terms.append(_apply(graph, "MatMul", changes, arrays.weights.reshape(arrays.width, -1)))
-    y = network(x)
-    return graph.apply("Add", y, graph.reshape(graph.node("Sum", terms), -1, *y.shape))
+        weights = arrays.weights.reshape(arrays.width, -1)
+        terms.append(graph.combine("MatMul", graph.cast(changes, np.float64), weights))
+    y = graph.as_dtype(network(x), dtype)
+    offset = graph.cast(graph.node("Sum", terms), dtype)
+    return graph.apply("Add", y, graph.reshape(offset, -1, *y.shape))

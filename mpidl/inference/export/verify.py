@@ -8,11 +8,11 @@ from functools import cache, partial
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.extras import PIP_INSTALL, load_extra
 from mpidl.inference.export.graph import ACTIVITY
+from mpidl.inference.export.probes import list_probes
 from mpidl.inference.export.tasks import RAW, input_name
 from mpidl.log import logger
 from mpidl.modeling.inputs import Inputs
@@ -23,10 +23,8 @@ from mpidl.nn.verify.compare import (
     FLOAT32_TOLERANCE,
     Batch,
     find_mismatch,
-    random_probes,
-    real_probes,
 )
-from mpidl.task import FieldSpec, Task
+from mpidl.task import Task
 from mpidl.usercode.code import explain
 
 HALF_TOLERANCE = 5e-2  # for a model that computes in 16 bits; the ONNX model uses float32
@@ -36,7 +34,7 @@ FALLBACK = "export the weights to a .safetensors file"
 def verify_program(
     program: Any, model: Model, task: Task, dtypes: Mapping[str, str], samples: Batch | None
 ) -> None:
-    """Compare an ONNX model with the original model, on real and on random samples.
+    """Compare an ONNX model with the original model, on real and on generated samples.
 
     Args:
         program: An `onnx.ModelProto`.
@@ -46,10 +44,7 @@ def verify_program(
     Raises:
         ConfigError: The ONNX model cannot be run, or its outputs differ.
     """
-    if samples is not None:
-        samples = {name: _cast(samples[name], dtype) for name, dtype in dtypes.items()}
-    draw = partial(_draw_samples, task, dtypes, _count_ids(model))
-    probes = [*real_probes(samples), *random_probes(draw)]
+    probes = list_probes(task, dtypes, samples, _count_ids(model))
     run, runtime = _open_runtime(program, task)
     is_half = model.parameters.compute_dtype.itemsize < 4 or model.runtime.precision.endswith("16")
     tolerance = HALF_TOLERANCE if is_half else FLOAT32_TOLERANCE
@@ -93,9 +88,11 @@ def _is_random(program: Any) -> bool:
 
 
 def _run_model(inputs: Inputs, batch: Batch) -> Any:
-    exact = {field.name for field in inputs.spec.features if inputs.ids or field.is_integer}
-    real = np.float64 if inputs.model.runtime.precision == "float64" else np.float32
-    arrays = {name: a if name in exact else a.astype(real) for name, a in batch.items()}
+    arrays = dict(batch)
+    for field in inputs.spec.features:
+        if not (inputs.ids or field.is_integer):
+            values = arrays[field.name]
+            arrays[field.name] = field.impute(values.astype(np.result_type(values, np.float32)))
     model = inputs.task.with_skip(inputs.model)
     return inputs.ops.to_host(model.forward(inputs.features(arrays))[0])
 
@@ -133,38 +130,3 @@ def _count_ids(model: Model) -> int:
     if not sizes and (source := find_module_source(model)) is not None:
         sizes = [getattr(layer, "num_embeddings", 0) for layer in source.module.modules()]
     return min(filter(None, sizes), default=2 if model.takes_ids else 0)
-
-
-def _draw_samples(
-    task: Task,
-    dtypes: Mapping[str, str],
-    ids: int,
-    generator: np.random.Generator,
-    size: int,
-    scale: float,
-) -> Batch:
-    """Draw random unnormalized samples with the mean and spread of the training data."""
-    ids = min(ids, getattr(task, "vocabulary", ids))
-    batch = {}
-    for field in task.spec.features:
-        shape = (size, *field.shape)
-        if field.is_integer:  # 0 and 1 are valid as masks, and nearly always as indices
-            values: NDArray[Any] = generator.integers(0, min(ids or 2, 2), shape)
-        elif ids and not field.dtype and _may_hold_ids(field):
-            values = generator.integers(0, ids, shape)
-        else:
-            mean, std = (np.resize(numbers, field.shape) for numbers in (field.mean, field.std))
-            values = mean + std * scale * generator.standard_normal(shape)
-        batch[field.name] = _cast(values, dtypes[field.name])
-    return batch
-
-
-def _may_hold_ids(field: FieldSpec) -> bool:
-    return len(field.shape) <= 1 and field.mean == (0.0,) and field.std == (1.0,)
-
-
-def _cast(values: NDArray[Any], dtype: str) -> NDArray[Any]:
-    limits = np.iinfo(dtype) if np.dtype(dtype).kind in "iu" else np.finfo(dtype)
-    if not np.can_cast(values.dtype, dtype):
-        values = np.clip(values.astype(np.float64), float(limits.min), float(limits.max))
-    return values.astype(dtype)

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 from torch.fx import Graph, GraphModule, Proxy
 from torch.fx.proxy import GraphAppendingTracer
 
@@ -27,13 +27,14 @@ from mpidl.nn import Model
 from mpidl.nn.layer import Shape
 from mpidl.nn.specs import has_channels_second
 from mpidl.nn.torch.tensors import Arguments
-from mpidl.task import FieldSpec, Task
+from mpidl.task import Task
+from mpidl.task.columns import describe_columns
 
 NETWORK = "network"
 _OPERATORS: dict[str, Callable[..., Proxy]] = {
     "Add": torch.add,
     "ArgMax": lambda x, axis, keepdims: x.argmax(axis, bool(keepdims)),
-    "Atan": torch.atan,
+    "Asinh": torch.asinh,
     "Concat": lambda *parts, axis: torch.cat(parts, axis),
     "Div": torch.div,
     "Equal": torch.eq,
@@ -46,8 +47,9 @@ _OPERATORS: dict[str, Callable[..., Proxy]] = {
     "Min": torch.minimum,
     "Mul": torch.mul,
     "Sigmoid": torch.sigmoid,
-    "Sin": torch.sin,
+    "Sinh": torch.sinh,
     "Softmax": lambda x, axis: x.softmax(axis),
+    "Sqrt": torch.sqrt,
     "Sub": torch.sub,
     "Sum": lambda *terms: reduce(torch.add, terms),
     "Transpose": lambda x, perm: x.permute([int(axis) for axis in perm]),
@@ -56,13 +58,7 @@ _OPERATORS: dict[str, Callable[..., Proxy]] = {
 
 
 class TorchGraph(OperatorGraph):
-    """Records operators around a module.
-
-    Attributes:
-        precision: The dtype that stands for float32 in the next operators.
-    """
-
-    precision = torch.float32
+    """Records operators around a module."""
 
     def __init__(self, network: torch.nn.Module) -> None:
         self._graph = Graph()
@@ -74,6 +70,8 @@ class TorchGraph(OperatorGraph):
         weights = [weight for weight in network.parameters() if weight.is_floating_point()]
         self._device = weights[0].device if weights else torch.device("cpu")
         self._dtype = weights[0].dtype if weights else torch.float32
+        if self._dtype == torch.float64:
+            self.normalized_dtype = np.float64
 
     def _record(self, tensor: Proxy) -> str:
         name = f"tensor_{len(self._tensors)}"
@@ -92,25 +90,32 @@ class TorchGraph(OperatorGraph):
         if np.dtype(dtype).kind == "f":
             # Raise an error for another shape, which a later reshape might silently accept.
             x = x.expand(-1, *shape).reshape_as(x)
+        self._latest_input = x
         return Value(self._record(x), shape)
 
-    def constant(self, array: NDArray[Any]) -> str:
+    def typed_constant(self, values: ArrayLike, dtype: DTypeLike) -> str:
         name = f"constant_{len(self._constants)}"
-        self._constants[name] = array
+        self._constants[name] = np.array(values, dtype)
         return name
 
-    def _look_up(self, name: str, operator: str) -> Proxy:
+    def constant_like_input(self, values: np.ndarray, dtype: DTypeLike) -> str:
+        exact = self.typed_constant(values, dtype)
+        if np.dtype(dtype) == np.float32:
+            return exact
+        # The dtype of the input is known only when the module is called.
+        single = self.typed_constant(values.astype(np.float32), dtype)
+        converted = self._record(self._look_up(exact).type_as(self._latest_input))
+        return self.node("Where", [self.node("Equal", [converted, single]), single, exact])
+
+    def _look_up(self, name: str) -> Proxy:
         if name in self._tensors:
             return self._tensors[name]
         values = torch.tensor(self._constants[name], device=self._device)
-        # A linear path keeps float64: collinear inputs have large weights that cancel.
-        if values.is_floating_point() and operator != "MatMul":
-            values = values.to(self.precision)
         self._root.register_buffer(name, values)
         return self._tracer.create_proxy("get_attr", name, (), {})
 
     def node(self, operator: str, inputs: Sequence[str], **attributes: Any) -> str:
-        operands = [self._look_up(name, operator) for name in inputs]
+        operands = [self._look_up(name) for name in inputs]
         return self._record(_OPERATORS[operator](*operands, **attributes))
 
     def reshape(self, name: str, *shape: int) -> str:
@@ -118,8 +123,6 @@ class TorchGraph(OperatorGraph):
 
     def cast(self, name: str, dtype: DTypeLike) -> str:
         kind = getattr(torch, np.dtype(dtype).name)
-        if kind == torch.float32:
-            kind = self.precision
         return self._record(self._tensors[name].to(kind))
 
     def call_network(self, model: Model, x: Value) -> Value:
@@ -139,7 +142,9 @@ class TorchGraph(OperatorGraph):
             inputs = self._tensors[x.name]
         else:
             inputs = self._to_argument(x, "float")
-        y = Arguments.call(arguments, call, inputs).float()
+        y = Arguments.call(arguments, call, inputs).to(
+            torch.promote_types(self._dtype, torch.float32)
+        )
         if has_channels_second(len(model.output_shape)):
             y = y.movedim(1, -1)
         elif math.prod(model.output_shape) == 1:  # the module may omit that axis
@@ -175,21 +180,19 @@ def build_whole_module(model: Model, task: Task) -> torch.nn.Module:
         ConfigError: The task has no converters, or works in tiles.
     """
     graph = TorchGraph(refresh_module(model))
-    dtypes = {
-        field.name: "int64" if model.takes_ids or field.is_integer else "float32"
-        for field in task.spec.features
-    }
-    if any(map(_is_far_from_zero, task.spec.features)):
-        graph.precision = torch.float64
+    dtypes = {}
+    for field in task.spec.features:
+        # The module takes any dtype, so this only selects the precision of the preprocessing.
+        real = "float64" if _is_far_from_zero(field) else "float32"
+        dtypes[field.name] = "int64" if model.takes_ids or field.is_integer else real
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
-    graph.precision = torch.float32
     if skip := task.spec.fitted.skip:
-        x = x._replace(name=graph.cast(x.name, np.float32))
         outputs = convert_skip(graph, x, skip, partial(graph.call_network, model))
     else:
         outputs = graph.call_network(model, x)
     predictions = convert_predictions(graph, task, outputs)
-    for name in ("value", "probability"):
-        if name in predictions:
-            return graph.finish(predictions[name][0])
-    return graph.finish(outputs)
+    prediction = predictions.get("value") or predictions.get("probability")
+    module = graph.finish(prediction[0] if prediction else graph.as_dtype(outputs, np.float32))
+    for side, columns in describe_columns(task.spec).items():
+        vars(module)[side] = [column["name"] for column in columns]
+    return module
