@@ -15,7 +15,6 @@ from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
 ADDED: Mapping[str, Mapping[str, Any]] = {
     "fno": {"coordinates": False, "stencil": 1, "pad_mode": "zeros"},
     "gpt": {"context": 0, "eos_token_id": ()},
-    "mlp": {"activation": "relu"},
     CAUSAL_LM: {"legacy_loss": True, "recompute": False, "padding_free": False},
     CLASSIFIER: {"recompute": False},
     IMAGE_CLASSIFIER: {"recompute": False},
