@@ -278,6 +278,10 @@ def _has_mlp_activation(config: Settings) -> bool:
     return model.get("name") == "mlp" and "activation" in model
 
 
+def _has_values_of_0_13(config: Settings) -> bool:
+    return _has_mlp_activation(config) or config.get("backend", {}).get("name") == "gpu"
+
+
 def _has_named_statistics(config: Settings) -> bool:
     data = config.get("data", {})
     return any(isinstance(data.get(key), str | Mapping) for key in ("mean", "std"))
@@ -298,7 +302,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
-    LOG_VERSION: VersionFeatures("0.13", ("data.log",), in_settings=_has_mlp_activation),
+    LOG_VERSION: VersionFeatures("0.13", ("data.log",), in_settings=_has_values_of_0_13),
     LOOP_STATE_VERSION: VersionFeatures("0.12"),
     SPATIAL_VERSION: VersionFeatures(
         "0.11",

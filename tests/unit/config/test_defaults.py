@@ -90,6 +90,7 @@ def test_each_release_needs_the_checkpoint_version_that_it_introduced():
     for release in DEFAULTS:
         version = version_for(configure(defaults=release).to_tree())
         assert FORMATS["checkpoint"].versions[version] == f"{release}.0"
+    assert version_for(configure(backend={"name": "gpu"}).to_tree()) == 13
 
 
 @pytest.mark.ci
