@@ -16,10 +16,12 @@ from mpidl.cli.command import Flag, OptionGroup, Positional, as_help, describe_a
 from mpidl.comm import launcher
 from mpidl.environment import BACKENDS
 from mpidl.errors import ConfigError, MpidlError
+from mpidl.files import read_value
 from mpidl.options import LARGEST, OneOf, documented
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
+    from mpidl.data.opener.function import OpenerChoice
     from mpidl.inference.predict import Predictor
 
     Opened = tuple[Predictor, Context]
@@ -79,7 +81,18 @@ DatasetArguments = Annotated[
     Flag(
         "--arg",
         metavar="KEY=VALUE",
-        text=f"a keyword argument of a dataset data.py:NAME, as in split=test; {SEVERAL}",
+        text="a keyword argument of the function of --open, or of a dataset data.py:NAME, as in "
+        f"level=850; {SEVERAL}",
+    ),
+]
+OpenFunction = Annotated[
+    str,
+    Flag(
+        "--open",
+        metavar="FILE.py:FUNCTION",
+        text="read each file with this function, which returns or yields an xarray.Dataset, a "
+        "pandas.DataFrame or a dict of arrays (docs/reference/recipes.md). Models and --like "
+        "remember it; 'none' reads the files directly",
     ),
 ]
 ModelRanks = Annotated[
@@ -136,15 +149,24 @@ def read_dataset_arguments(assignments: Iterable[str]) -> dict[str, Any]:
     Raises:
         ConfigError: An argument does not have the form KEY=VALUE.
     """
-    from mpidl.config.load import read_value
+    return {key: read_value(text) for key, text in _split_arguments(assignments).items()}
 
+
+def choose_opener(name: str, assignments: Iterable[str]) -> OpenerChoice:
+    """Return the values of --open and --arg."""
+    from mpidl.data.opener.function import OpenerChoice
+
+    return OpenerChoice(name, _split_arguments(assignments))
+
+
+def _split_arguments(assignments: Iterable[str]) -> dict[str, str]:
     arguments = {}
     for text in assignments:
         key, separator, value = text.partition("=")
         if not (key and separator):
             what = f"--arg expects KEY=VALUE, got {text!r}"
             raise ConfigError(what, option="--arg", remedy="write --arg split=test")
-        arguments[key] = read_value(value)
+        arguments[key] = value
     return arguments
 
 

@@ -18,9 +18,11 @@ from mpidl.cli.arguments import (
     DatasetArguments,
     ModelName,
     ModelRanks,
+    OpenFunction,
     Plaintext,
     ReadingOptions,
     Recipients,
+    choose_opener,
     read_dataset_arguments,
 )
 from mpidl.cli.batch import ErrorFile, Overwrite, Restart, describe_code, run_job, use_model
@@ -65,6 +67,7 @@ class EvaluateCommand(Command, frozen=True):
     overwrite: Overwrite = False
     restart: Restart = False
     errors: ErrorFile = None
+    opener: OpenFunction = ""
 
     def run(self) -> JsonObject:
         """Evaluate the model. Collective."""
@@ -84,10 +87,14 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
     from mpidl.modeling.history.splits import warn_of_new_split
 
     with context.fail_together("choosing the data"):
-        choice = DataChoice.typed(args.data or "", read_dataset_arguments(args.arguments))
+        choice = DataChoice(args.data or "", read_dataset_arguments(args.arguments))
         if not (args.data or predictor.has_run):
             what = "is required for a model without a run"
             raise ConfigError(what, option="--data", remedy="name the data with --data")
+        if not args.data and (args.arguments or args.opener):
+            option = "--arg" if args.arguments else "--open"
+            what = f"{option} does not apply to the run's own held-out data"
+            raise ConfigError(what, option=option, remedy="remove it, or name the data")
         if not args.data:
             choice = DataChoice.held_out(predictor.config.data, str(args.checkpoint))
     settings = PredictionSettings(
@@ -99,6 +106,7 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
         arguments=choice.arguments,
         errors=args.errors,
         split=choice.split,
+        opener=choose_opener(args.opener, args.arguments),
     )
     job, name = PredictionJob(predictor, settings, context), choice.name
     assessment = Assessment(predictor, context, name, draws=args.plot is not None)

@@ -11,6 +11,7 @@ TITLE = "examples:"
 EXAMPLES: dict[str, tuple[str, ...]] = {
     "shard": (
         "mpidl shard samples.csv --out data/mine --label species",
+        "mpidl shard 'wrfout_*' --open readers.py:columns --label QRAIN --out data/wrf",
         "mpirun -n 4 mpidl shard images/ --out data/photos --size 224 --split 0.9,0.1",
         "mpidl shard reviews.csv --out data/reviews --text review --label mood",
     ),

@@ -7,12 +7,22 @@ that 'mpidl shard' accepts.
 from __future__ import annotations
 
 import shlex
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from mpidl.cli.arguments import Plaintext, ReadingOptions, Recipients
+from msgspec.structs import replace
+
+from mpidl.cli.arguments import (
+    OpenFunction,
+    Plaintext,
+    ReadingOptions,
+    Recipients,
+    choose_opener,
+)
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
+from mpidl.data.opener.file import find_results
 from mpidl.data.sources.source import name_files
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger, route_notes, to_printable
@@ -38,6 +48,7 @@ class LookCommand(Command, frozen=True):
         samples: Inspect N evenly spaced samples; 0 inspects all.
         picture: Plot a few samples to this file, such as samples.png.
         write: Write the inferred column types and axes to a TOML file, to edit and pass to --read.
+        arguments: A keyword argument of the function of --open; may be given several times.
     """
 
     ACCESS = Duty((), data=("data",))
@@ -49,6 +60,8 @@ class LookCommand(Command, frozen=True):
     reading: ReadingOptions = ReadingOptions()
     seal_for: Recipients = ()
     plaintext: Plaintext = False
+    opener: OpenFunction = ""
+    arguments: Annotated[tuple[str, ...], Flag("--arg", metavar="KEY=VALUE")] = ()
 
     def run(self) -> JsonObject:
         """Inspect the data in a child process and print the report. Needs no MPI launcher."""
@@ -61,7 +74,7 @@ class LookCommand(Command, frozen=True):
             raise ConfigError(
                 f"must end in .toml, got {str(self.write)!r}", option="--write", remedy="rename it"
             )
-        result = run_apart(lambda: examine(self), name_files(self.data))
+        result = run_apart(lambda: _open_and_examine(self), name_files(self.data))
         if launcher.rank() == 0:
             for note in result["notes"]:
                 logger.notice(printable(note, 1000))
@@ -71,6 +84,21 @@ class LookCommand(Command, frozen=True):
                 if result["picture"]:
                     print(f"picture of samples: {result['picture']}")
         return result
+
+
+def _open_and_examine(args: LookCommand) -> dict[str, Any]:
+    choice = choose_opener(args.opener, args.arguments)
+    if not choice.applies(args.data, None, args.reading.format):
+        if args.arguments and not args.opener:
+            raise ConfigError("applies only to --open", option="--arg", remedy="omit it")
+        return examine(args)
+    from mpidl.data.opener.calling import opening_files
+
+    try:
+        with opening_files(args.data, choice.load(None, None)) as paths:
+            return examine(replace(args, data=tuple(paths)))
+    finally:
+        sys.stdout.flush()  # the function may print, and this child process exits without a flush
 
 
 def examine(args: LookCommand) -> dict[str, Any]:
@@ -83,7 +111,7 @@ def examine(args: LookCommand) -> dict[str, Any]:
     notes: list[str] = []
     few = max(PLANNED, args.samples) if args.samples and args.write is None else 0
     first = min(args.data, key=is_sample_list)
-    has_arrays = first.suffix != ".mat" and is_hdf5(first)
+    has_arrays = not find_results(first) and first.suffix != ".mat" and is_hdf5(first)
     outline = FileOutline.of(first) if has_arrays else FileOutline()
     with route_notes(notes.append):
         parts = open_parts(args.data, outline, few=few, **args.reading.for_source())

@@ -17,9 +17,11 @@ from mpidl.cli.arguments import (
     DatasetArguments,
     ModelName,
     ModelRanks,
+    OpenFunction,
     Plaintext,
     ReadingOptions,
     Recipients,
+    choose_opener,
     read_dataset_arguments,
 )
 from mpidl.cli.batch import ErrorFile, Overwrite, Restart, describe_code, run_job, use_model
@@ -86,6 +88,7 @@ class PredictCommand(Command, frozen=True):
     backend: BackendName = "auto"
     plaintext: Plaintext = False
     errors: ErrorFile = None
+    opener: OpenFunction = ""
 
     def run(self) -> JsonObject:
         """Write the predictions. Collective."""
@@ -109,6 +112,7 @@ def _predict(args: PredictCommand, predictor: Predictor, context: Context) -> di
         args.join,
         read_dataset_arguments(args.arguments),
         args.errors,
+        opener=choose_opener(args.opener, args.arguments),
     )
     job = PredictionJob(predictor, settings, context)
     if args.watch is not None:

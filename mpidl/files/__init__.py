@@ -15,6 +15,7 @@ import textwrap
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import date, time
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,17 @@ from mpidl.log import logger
 from mpidl.messages import MessageText
 
 COLUMNS = 100
+
+
+def read_value(text: str) -> Any:
+    """Parse a command-line value as TOML, also accepting unquoted strings and floats like .5."""
+    if re.fullmatch(r"[+-]?(\d+\.|\.\d+)", text):
+        return float(text)
+    try:
+        value = tomllib.loads(f"value = {text}")["value"]
+    except (ValueError, RecursionError):
+        return text
+    return text if isinstance(value, (date, time)) else value
 
 
 def write_value(value: Any) -> str:

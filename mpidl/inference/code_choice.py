@@ -11,8 +11,9 @@ from typing import Any
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.settings import read_stored_config, stored_settings
 from mpidl.config import Config
-from mpidl.config.load import build_config, read_value
+from mpidl.config.load import build_config
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
+from mpidl.files import read_value
 from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.task.spec import CUSTOM

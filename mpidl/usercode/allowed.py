@@ -10,6 +10,7 @@ The checksum covers the user's files that the code imports, and each of them mus
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shlex
@@ -132,9 +133,8 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
         return Code(name, Path(name), b"")
     guard = _guard.get()
     if not sha256:
-        code = read_code(name, setting, guard, import_packages=True).with_current_imports()
-        _allow_imports(code, guard)
-        _record_consent(code)
+        code = read_named(name, setting)
+        _record_consent(code, code.sha256)
         return code
     split_name(name, setting)
     listed = []
@@ -161,6 +161,32 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
         raise _not_allowed(code, "without a checksum")
     _allow_imports(code.with_current_imports(), guard)
     return code
+
+
+def read_named(name: str, setting: str) -> Code:
+    """Read the code that the user names now, with its imports. This records no consent."""
+    guard = _guard.get()
+    code = read_code(name, setting, guard, import_packages=True).with_current_imports()
+    _allow_imports(code, guard)
+    return code
+
+
+def record_use(code: Code, use: str) -> None:
+    """Record consent to one use of some code. Consent to a model and to a use are independent."""
+    _record_consent(code, _digest_use(code, use))
+
+
+def find_approved_use(stored: Code, use: str) -> Path | None:
+    """Return the file that the user has named for this content and use; None without consent."""
+    consented = _read_record(_record(stored.name, _digest_use(stored, use)))
+    named = os.path.realpath(stored.name.rpartition(":")[0])
+    candidates = [path for path in consented if os.path.realpath(path) == named] or consented
+    return candidates[-1] if candidates else None
+
+
+def _digest_use(code: Code, use: str) -> str:
+    # A module's name is included, because it decides which packages are imported.
+    return hashlib.sha256(ascii((code.sha256, code.module, use)).encode()).hexdigest() + "-use"
 
 
 def find_edited(trained: Code) -> Code | None:
@@ -253,8 +279,8 @@ def _record(name: str, sha256: str) -> Path:
     return folder / "mpidl" / "code" / f"{sha256}.{name.rpartition(':')[2]}"
 
 
-def _record_consent(code: Code) -> None:
-    record = _record(code.name, code.sha256)
+def _record_consent(code: Code, digest: str) -> None:
+    record = _record(code.name, digest)
     with suppress(OSError):  # without a home directory, MPIDL_CODE gives consent
         record.parent.mkdir(parents=True, exist_ok=True)
         if (path := code.path.absolute()) not in _read_record(record):

@@ -12,7 +12,7 @@ from msgspec import structs
 from mpidl.comm.context import Context, together
 from mpidl.data.formats.merging import group_files, merge_sources
 from mpidl.data.formats.mixed_folders import FolderChoice
-from mpidl.data.formats.recipes import RECIPES_PAGE, reject_recipe_format
+from mpidl.data.formats.recipes import reject_recipe_format
 from mpidl.data.formats.roles import (
     apply_roles,
     check_plan_applies,
@@ -24,6 +24,7 @@ from mpidl.data.formats.roles import (
     with_user_plan,
 )
 from mpidl.data.formats.stored import open_stored_dataset
+from mpidl.data.opener.file import FileResults, find_results
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.schema.plan import OPEN, READ_AS_0_9, UNTRAINED, ReadingPlan
@@ -41,15 +42,15 @@ from mpidl.data.sources.labels import (
 from mpidl.data.sources.layout.dates import read_coordinate_times
 from mpidl.data.sources.layout.file_order import doubt_decimals
 from mpidl.data.sources.layout.origins import with_places
+from mpidl.data.sources.questions import or_opener, suggest_opener
 from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
-from mpidl.data.sources.source import Importer, Roles, Source, name_files
+from mpidl.data.sources.source import Importer, Roles, Source, name_files, require_existing
 from mpidl.data.sources.variables import counts_360_day_months
 from mpidl.data.storage.hdf5 import has_writer, is_hdf5
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
-from mpidl.files import meant
 from mpidl.log import WarningText, logger
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
@@ -94,6 +95,9 @@ _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold
 _OF_SAMPLES = (
     *("label", "features", "known", "plan", "real_labels", "missing", "channels", "context", "few"),
     *("training", "by_position"),
+)
+_OPTION_PLACE = Place(
+    origin=lambda key: f"--{key.replace('_', '-')}", remedy="see 'mpidl shard --help'"
 )
 
 
@@ -166,9 +170,7 @@ def _open_inputs(
     folders: FolderChoice,
     options: dict[str, Any],
 ) -> Source:
-    from mpidl.data.records.record import expand_folders  # imports pyarrow
-
-    features = roles.features
+    results = find_results(paths[0])
     labels = roles.labels
     known = roles.known
     plan = roles.plan
@@ -178,18 +180,13 @@ def _open_inputs(
     few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
     flags = {key: options.pop(key) for key in _FLAGS if key in options}
     where = name_files(paths)
-    if not (format or options) and holds_dataset(paths[0]):
+    if not (format or options or results) and holds_dataset(paths[0]):
         with together(context, f"opening {where}"):
             roles = replace(roles, plan=plan, training=training, **flags)
             return open_stored_dataset(paths, roles, channels)
     with together(context, f"opening {where}"):
-        current_operation().authorize_data(*filter(Path.exists, paths))
-        paths = expand_folders(paths)
-        if "sample_per" not in options:  # that reader lists folders itself
-            names = *features, *labels, *known
-            wanted = "hdf5" if flags.get("in_place") else format
-            paths = [file for path in paths for file in folders.list_files(path, names, wanted)]
-        format = format or _find_hdf5(paths, (*features, *labels), options | flags)
+        if results is None:
+            paths, format = _find_files(paths, roles, format, folders, options | flags)
         importer, given = _choose_importer(paths, format, options)
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
             labels += tuple(name for name in user_roles(plan, "label") if name not in labels)
@@ -224,8 +221,35 @@ def _open_inputs(
         is_new = not (known or plan.files)
         source = align_and_pick(source, plan, where, by_position=roles.by_position, is_new=is_new)
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
-        source = with_past_fields(source, copied)
+        source = _with_opener(with_past_fields(source, copied), results)
         return source if known else check_plan_applies(source, roles.plan, where)
+
+
+def _find_files(
+    paths: Sequence[Path],
+    roles: Roles,
+    format: str | None,
+    folders: FolderChoice,
+    options: Mapping[str, Any],
+) -> tuple[Sequence[Path], str | None]:
+    """Return the files that the paths stand for, and the format if the options determine it."""
+    from mpidl.data.records.record import expand_folders  # imports pyarrow
+
+    current_operation().authorize_data(*filter(Path.exists, paths))
+    paths = expand_folders(paths)
+    if "sample_per" not in options:  # that reader lists folders itself
+        names = *roles.features, *roles.labels, *roles.known
+        wanted = "hdf5" if options.get("in_place") else format
+        paths = [file for path in paths for file in folders.list_files(path, names, wanted)]
+    return paths, format or _find_hdf5(paths, (*roles.features, *roles.labels), options)
+
+
+def _with_opener(source: Source, results: FileResults | None) -> Source:
+    """Record the function that has read these files, in place of an earlier dataset's function."""
+    opener = results.plan if results else None
+    if opener == (source.plan or OPEN).opener:
+        return source
+    return replace(source, plan=structs.replace(source.plan or OPEN, opener=opener))
 
 
 def _with_former_reading(source: Source, plan: ReadingPlan) -> Source:
@@ -341,10 +365,17 @@ def _choose_importer(
     paths: Sequence[Path], format: str | None, options: dict[str, Any]
 ) -> tuple[type[Importer], Section]:
     """Return the importer of the files and its parsed options."""
+    if results := find_results(paths[0]):
+        from mpidl.data.formats.opened import OPENED_IMPORTERS
+
+        importer = OPENED_IMPORTERS[results.kind]
+        for key in sorted(options.keys() - importer.Options.keys().keys()):
+            option = f"--{key.replace('_', '-')}"
+            what = f"does not apply to a {results.kind}"
+            raise DataError(what, option=option, remedy=f"omit {option}")
+        return importer, importer.Options.read(options, _OPTION_PLACE)
     for path in paths:
-        if not path.exists():
-            remedy = meant(path) or "check the path"
-            raise DataError("the file or folder does not exist", file=path, remedy=remedy)
+        require_existing(path)
     is_hdf5_folder = options.get("sample_per") in ("file", "group") and paths[0].is_dir()
     name = format or ("hdf5" if is_hdf5_folder else detect_format(paths[0], options))
     IMPORTERS.check(name)
@@ -364,8 +395,7 @@ def _open_files(
         raise DataError(
             f"expected one input of the format {_format_name(importer)}, got {len(paths)}",
             file=paths[1],
-            remedy="shard each on its own; if each file is one sample, load it in a Python "
-            "dataset: mpidl shard data.py:Name",
+            remedy=suggest_opener("to join the files, return the arrays of each"),
         )
     if importer.COLLECTIVE:
         return importer.open(paths, roles, options, context)  # type: ignore[call-arg]
@@ -398,10 +428,22 @@ def _open_or_merge(
     except DataError as error:
         has_rows = getattr(options, "sample_per", None) in (None, "row")
         is_shared = _is_on_all_ranks(error, context)
-        if len(paths) == 1 or not (has_rows and is_shared and _format_name(importer) in _NAMED):
+        results = find_results(paths[0])
+        has_arrays = results.kind != "DataFrame" if results else _format_name(importer) in _NAMED
+        if len(paths) == 1 or not (has_rows and is_shared and has_arrays):
             raise
         with together(context, activity):
-            if (source := _merge_files(importer, paths, roles, options)) is None:
+            try:
+                source = _merge_files(importer, paths, roles, options)
+            except DataError as reason:
+                if results is None:
+                    raise
+                what = f"{error.what}; nor can the files be merged: {reason.file} {reason.what}"
+                raise error.replace(what=what) from None
+            if source is None:
+                if results is None and error.column in roles.labels:
+                    remedy = "; if only some files have the labels, give these to --label-files"
+                    raise error.replace(remedy=error.remedy + remedy) from None
                 raise
             return source
 
@@ -412,7 +454,8 @@ def _merge_files(
     """Return the merged variables of the files, or None if they do not hold different ones."""
     from mpidl.data.formats.hdf5 import needs_slices
 
-    if needs_slices(paths, (*roles.features, *roles.labels)):
+    is_opened = find_results(paths[0]) is not None
+    if not is_opened and needs_slices(paths, (*roles.features, *roles.labels)):
         return None  # slices are looked up in all files
     listed = (getattr(options, "variables", None) or "").replace(" ", "").split(",")
     every = structs.replace(options, variables=None) if any(listed) else options
@@ -428,6 +471,8 @@ def _merge_files(
             chosen = structs.replace(options, variables=",".join(variables)) if variables else every
             named = replace(roles, features=features, labels=labels)
             parts.append((files, _open_files(importer, files, named, chosen)))
+        elif is_opened:
+            return None  # the function has given none of the variables for these files
     return merge_sources(parts, by_position=roles.by_position) if parts else None
 
 
@@ -448,8 +493,10 @@ def _several_formats(
     paths: Sequence[Path], first: type[Importer], given: Section
 ) -> list[tuple[type[TableImporter], Section]]:
     """Return each file's importer and options if the files are tables of mixed formats."""
+    if find_results(paths[0]) or not issubclass(first, TableImporter):
+        return []
     importers = []
-    for path in paths if issubclass(first, TableImporter) else ():
+    for path in paths:
         importer = IMPORTERS[detect_format(path)]
         if not issubclass(importer, TableImporter):
             return []
@@ -483,8 +530,10 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
         f"the file suffix {path.suffix!r} belongs to no known format",
         file=path,
         option="--format",
-        remedy=f"choose one of {', '.join(IMPORTERS)} with --format, or read the file with its "
-        f"own library in a custom dataset, as in {RECIPES_PAGE}",
+        remedy=or_opener(
+            f"choose one of {', '.join(IMPORTERS)} with --format",
+            "read the file with its own library",
+        ),
     )
 
 
@@ -494,7 +543,9 @@ def _reject_unsupported(path: Path) -> None:
     if path.name.lower().endswith((".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")):
         remedy = "extract it with tar -xf; decompress a WebDataset archive to a .tar file"
         raise DataError(
-            "is a compressed archive, which cannot be read directly", file=path, remedy=remedy
+            "is a compressed archive, which cannot be read directly",
+            file=path,
+            remedy=or_opener(remedy, "read its members"),
         )
 
 
@@ -515,5 +566,4 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
                 option=option,
                 remedy=f"omit {option}, or choose another --format",
             )
-    remedy = "see 'mpidl shard --help'"
-    return kind.read(given, Place(origin=lambda key: f"--{key.replace('_', '-')}", remedy=remedy))
+    return kind.read(given, _OPTION_PLACE)

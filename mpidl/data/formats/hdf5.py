@@ -61,6 +61,7 @@ from mpidl.data.sources.hdf5_discovery import (
 from mpidl.data.sources.layout.hdf5_columns import FileColumns
 from mpidl.data.sources.layout.hdf5_unpacking import unpack_in_place
 from mpidl.data.sources.layout.places import SourcePlaces, is_id_name
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import (
     LABEL_NAMES,
     Importer,
@@ -390,7 +391,12 @@ def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
             f"the static field {clashing[0]!r} must have the same shape in all files, and a name "
             "that no other field has"
         )
-        raise DataError(what, file=paths[0], column=clashing[0], remedy="omit it, or rename it")
+        raise DataError(
+            what,
+            file=paths[0],
+            column=clashing[0],
+            remedy=or_opener("omit it, or rename it", "combine the files' arrays"),
+        )
 
     def read(start: int, stop: int) -> Arrays:
         wanted = numbers[start:stop]

@@ -26,6 +26,7 @@ from mpidl.data.sources.hdf5_discovery import (
     check_alike,
 )
 from mpidl.data.sources.layout.hdf5_unpacking import find_scaled
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import (
     Roles,
     Source,
@@ -102,7 +103,10 @@ def _join_grids(
                 f"in {joined.origin}",
                 file=blocks.file(number),
                 column=name,
-                remedy=f"name the fields to have them aligned, as in --feature {name}",
+                remedy=or_opener(
+                    f"name the fields to have them aligned, as in --feature {name}",
+                    "transpose the arrays",
+                ),
             )
     return joined
 

@@ -38,6 +38,7 @@ from mpidl.data.sources.hdf5_discovery import (
 from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.data.sources.layout.hdf5_unpacking import unpack_in_place
 from mpidl.data.sources.layout.places import SourcePlaces
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples
 from mpidl.data.sources.series_order import is_steady
 from mpidl.data.sources.source import (
@@ -204,7 +205,10 @@ class Hdf5Samples:
                     f"{inner!r} cannot be a field: {reason}",
                     file=path,
                     column=name,
-                    remedy=f"omit it with --read {name}=drop, or name the others with --feature",
+                    remedy=or_opener(
+                        f"omit it with --read {name}=drop, or name the others with --feature",
+                        "convert it to numbers",
+                    ),
                 )
             yield name, dataset
 
@@ -279,7 +283,9 @@ class Hdf5Samples:
         if not groups:
             remedy = "if the file is one sample, use --sample-per file"
             raise DataError(
-                "has no groups of datasets to read as samples", file=path, remedy=remedy
+                "has no groups of datasets to read as samples",
+                file=path,
+                remedy=or_opener(remedy, "select the samples"),
             )
         return sorted(groups, key=natural_key)
 
@@ -363,7 +369,10 @@ class Hdf5Samples:
             raise DataError(
                 f"{self.locate(index)} has {list_names(names)}, which the first sample lacks",
                 column=names[0],
-                remedy="name the fields that all samples have with --feature and --label",
+                remedy=or_opener(
+                    "name the fields that all samples have with --feature and --label",
+                    "select the arrays",
+                ),
             )
 
     def _count_rows(self, number: int) -> int:
@@ -374,7 +383,7 @@ class Hdf5Samples:
             raise DataError(
                 f"its HDF5 datasets must have equally many rows, but have {lengths}",
                 file=self.files[number],
-                remedy="name the fields with --feature and --label",
+                remedy=or_opener("name the fields with --feature and --label", "select the arrays"),
             )
         return max(rows.values(), default=0)
 

@@ -40,6 +40,7 @@ from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.hdf5_discovery import field_names
 from mpidl.data.sources.layout.dates import Times, read_step_times
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces, is_id_name
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import Roles, Source, name_files
 from mpidl.data.sources.variables import calendar_of, to_seconds
@@ -311,7 +312,11 @@ class _SlicedFiles:
         else:
             assert theirs is not None
             what = f"{self._name(self._main, theirs)} has no counterpart {field.given!r}"
-        return DataError(what, column=field.given, remedy="complete the files, or select fewer")
+        return DataError(
+            what,
+            column=field.given,
+            remedy=or_opener("complete the files, or select fewer", "pair the arrays"),
+        )
 
     def _unequal(
         self, field: SurveyedField, ours: tuple[str, int], theirs: tuple[str, int]
@@ -319,8 +324,11 @@ class _SlicedFiles:
         return DataError(
             f"{ours[0]} has {ours[1]:,} samples, but {theirs[0]} has {theirs[1]:,}",
             column=field.given,
-            remedy="if each array is one sample, add --sample-per group; if all rows share an "
-            "array, name its axes without a sample axis, as in --axes NAME=channel",
+            remedy=or_opener(
+                "if each array is one sample, add --sample-per group; if all rows share an "
+                "array, name its axes without a sample axis, as in --axes NAME=channel",
+                "give the arrays one sample axis",
+            ),
         )
 
     def _per_sample(self, cells: NDArray[Any]) -> NDArray[Any]:

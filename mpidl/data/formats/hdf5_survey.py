@@ -35,6 +35,7 @@ from mpidl.data.sources.hdf5_discovery import (
     Hdf5Variable,
     describe_dataset,
 )
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Roles, gather_ranks, rank_range
 from mpidl.data.storage.arrays.unwritten import find_unwritten
 from mpidl.data.storage.hdf5 import (
@@ -175,7 +176,12 @@ class FieldSurvey:
 
     def _error(self, dataset: Any, what: str, remedy: str) -> DataError:
         name = dataset.name.lstrip("/")
-        return DataError(f"{name!r} {what}", file=dataset.file.filename, column=name, remedy=remedy)
+        return DataError(
+            f"{name!r} {what}",
+            file=dataset.file.filename,
+            column=name,
+            remedy=or_opener(remedy, "convert the arrays"),
+        )
 
     def _describe_values(self, dataset: Any, path: str, member: str, given: str) -> FieldSlice:
         """Return how to get numbers or strings from the elements of an h5py dataset."""
@@ -304,7 +310,11 @@ class FieldSurvey:
             field.metadata["fill"] = None
         elif any(packing != first.packing for packing in packings):
             what = f"{field.given!r} must have the same scale and missing values in all files"
-            raise DataError(what, column=name, remedy="read each kind of file separately")
+            raise DataError(
+                what,
+                column=name,
+                remedy=or_opener("read each kind of file separately", "unpack the values"),
+            )
 
 
 def _added_axes(dataset: Any, stored: FieldSlice) -> tuple[int, ...]:

@@ -27,6 +27,7 @@ from mpidl.data.sources.image_decoding import (
     find_images,
     is_hidden,
 )
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Importer, Roles, Source
 from mpidl.data.sources.tiff import Raster, read_tiff
 from mpidl.errors import DataError
@@ -84,7 +85,9 @@ class ImagesImporter(Importer):
             raise DataError(
                 "expected the images in one folder",
                 file=", ".join(map(str, paths[:4])),
-                remedy="arrange images as folder/class/x.png",
+                remedy=or_opener(
+                    "arrange images as folder/class/x.png", "read each image and its label"
+                ),
             )
         if options.masks:
             return _masked(folder, Path(options.masks), reader)
@@ -122,7 +125,10 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
         raise DataError(
             "holds no class folders with images",
             file=folder,
-            remedy=_name_files(folder) or "arrange it as folder/class/image.png",
+            remedy=or_opener(
+                _name_files(folder) or "arrange it as folder/class/image.png",
+                "read each image and its label",
+            ),
         )
     if not trained:
         _check_classes(classes, folder)
@@ -235,7 +241,9 @@ def _stacked_masks(path: Path, pages: Sequence[tuple[Path, Raster]], reader: Ima
             f"{len(masks)}" + "".join(f" of {size}" for size in actual[:1]),
             file=path,
             option="--masks",
-            remedy="name a stack with one mask for each page",
+            remedy=or_opener(
+                "name a stack with one mask for each page", "pair the images and masks"
+            ),
         )
 
     def load(index: int) -> tuple[Path, NDArray[Any]]:

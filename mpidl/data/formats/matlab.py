@@ -23,6 +23,7 @@ from mpidl.data.sources.array_files import (
     with_part_fields,
 )
 from mpidl.data.sources.hdf5_attributes import read_attribute
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import LABEL_NAMES, Importer, Roles, Source, unusable
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows, open_array_rows
 from mpidl.data.storage.hdf5 import SIGNATURE, h5py, kind_of, open_file, trusted_dataset
@@ -98,7 +99,12 @@ def _usable(contents: _Contents, roles: Roles, path: Path) -> tuple[Arrays, list
     for name, kind in kinds.items():
         if name in (*roles.labels, *roles.features):
             what = f"{name!r} cannot be read, because {kind} are not supported"
-            raise DataError(what, file=path, column=name, remedy=_CONVERT.get(kind, _REMEDY))
+            raise DataError(
+                what,
+                file=path,
+                column=name,
+                remedy=or_opener(_CONVERT.get(kind, _REMEDY), "extract the arrays"),
+            )
         if roles.plan.array(name).kind != "drop":
             names.setdefault(kind, []).append(name)
     notes = [
@@ -244,8 +250,11 @@ def _samples_first(arrays: Arrays, labels: set[str], where: str) -> Arrays:
             f"{shapes}",
             file=where,
             option="--axes",
-            remedy=f"name the axes: --axes {next(iter(large))}=y,x,sample; drop other arrays: "
-            "--read NAME=drop",
+            remedy=or_opener(
+                f"name the axes: --axes {next(iter(large))}=y,x,sample; drop other arrays: "
+                "--read NAME=drop",
+                "transpose the arrays",
+            ),
         )
     turned = {
         name: np.moveaxis(array, -1, 0) if fits[1] and name in large else array

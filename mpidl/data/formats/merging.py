@@ -16,13 +16,18 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.grids.pairing import have_same_rows, pair_rows
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, name_files, read_values
 from mpidl.errors import DataError
+from mpidl.usercode.python_state import list_names
+
+COMPARED_BYTES = 32 << 20  # of a shared variable at a time
 
 
 def group_files(
@@ -30,19 +35,17 @@ def group_files(
 ) -> dict[frozenset[str], list[Path]]:
     """Group files by their variables. Return {} unless each group has variables of its own.
 
-    Groups may share variables with one value per sample, such as times or ids.
+    Groups may share variables, such as ids, or an input that an output file repeats.
     """
     groups: dict[frozenset[str], list[Path]] = {}
-    arrays: set[str] = set()
     for path in paths:
         try:
             fields = open_file(path).fields
         except DataError:
             return {}
         groups.setdefault(frozenset(fields), []).append(path)
-        arrays |= {name for name, field in fields.items() if field.shape}
     pairs = list(combinations(groups, 2))
-    are_apart = all(a - b and b - a and arrays.isdisjoint(a & b) for a, b in pairs)
+    are_apart = all(a - b and b - a for a, b in pairs)
     return groups if pairs and are_apart else {}
 
 
@@ -175,7 +178,18 @@ def _check_aligned(
     remedy = "give each variable for the same samples, in the same order"
     if ours.samples != theirs.samples:
         what = f"has {theirs.samples:,} samples, but {origin} has {ours.samples:,}"
-        raise DataError(what, file=where, remedy=remedy)
+        raise DataError(what, file=where, remedy=or_opener(remedy, "combine the files"))
+    shared = sorted(ours.fields.keys() & theirs.fields.keys())
+    arrays = [name for name in shared if ours.fields[name].shape or theirs.fields[name].shape]
+    for name in arrays:
+        if not _have_equal_arrays(ours, theirs, name):
+            different = sorted(ours.fields.keys() ^ theirs.fields.keys())
+            what = (
+                f"cannot be joined to {origin}: only one of them has {list_names(different)}, "
+                f"and their values of {name!r} differ"
+            )
+            remedy = or_opener("give the files of the labels to --label-files", "rename variables")
+            raise DataError(what, file=where, column=name, remedy=remedy)
     if by_position:
         return
     remedy += f"; if the difference is intended, add {BY_POSITION}"
@@ -184,7 +198,7 @@ def _check_aligned(
         name: (read_column(ours, name), read_column(theirs, name))
         for name in (series.order if series else ())
     }
-    for name in sorted(ours.fields.keys() & theirs.fields.keys()):
+    for name in (name for name in shared if name not in arrays):
         pairs[name] = (
             ours.read_field(name, 0, ours.samples),
             theirs.read_field(name, 0, ours.samples),
@@ -195,10 +209,20 @@ def _check_aligned(
             raise DataError(what, file=where, column=name, remedy=remedy)
 
 
+def _have_equal_arrays(ours: Source, theirs: Source, name: str) -> bool:
+    field = ours.fields[name]
+    if field.shape != theirs.fields[name].shape or name in {*ours.sizes, *theirs.sizes}:
+        return False
+    ranges = split_ranges([(0, ours.samples)], 1 + COMPARED_BYTES // max(1, field.sample_bytes))
+    return not any(
+        _differ(ours.read_field(name, *rows), theirs.read_field(name, *rows)) for rows in ranges
+    )
+
+
 def _differ(first: NDArray[Any] | None, second: NDArray[Any] | None) -> bool:
     """Return whether two arrays of one shape differ by more than the rounding of their dtypes."""
     if first is None or second is None or first.shape != second.shape:
         return False
     if np.float32 in (first.dtype, second.dtype):
         first, second = first.astype(np.float32), second.astype(np.float32)
-    return not np.array_equal(first, second)
+    return not np.array_equal(first, second, equal_nan=first.dtype.kind == second.dtype.kind == "f")

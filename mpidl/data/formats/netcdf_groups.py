@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from msgspec import structs
 
 from mpidl.data.formats.roles import note_absent_drops
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Roles
 from mpidl.data.sources.variables import VariableOptions
 from mpidl.errors import DataError
@@ -125,8 +126,11 @@ def _ambiguous(paths: Sequence[str], file: Path) -> DataError:
         file=file,
         column=_base(paths[0]),
         option="--variables",
-        remedy=f"choose a group with --variables {paths[0].rpartition('/')[0]}, or name variables "
-        f"by their paths, as in --feature {paths[0]}",
+        remedy=or_opener(
+            f"choose a group with --variables {paths[0].rpartition('/')[0]}, or name variables "
+            f"by their paths, as in --feature {paths[0]}",
+            "rename the variables",
+        ),
     )
 
 

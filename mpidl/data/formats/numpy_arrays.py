@@ -20,6 +20,7 @@ from mpidl.data.sources.array_files import (
     source_of_arrays,
     with_part_fields,
 )
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import (
     MALFORMED,
     Importer,
@@ -48,7 +49,8 @@ class IdxImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: NoOptions) -> Source:
-        return source_from_files(paths, read_idx, "check the file, or choose another --format")
+        remedy = or_opener("check the file, or choose another --format", "read its arrays")
+        return source_from_files(paths, read_idx, remedy)
 
 
 def read_idx(path: Path) -> NDArray[Any]:
@@ -117,7 +119,15 @@ class NpzImporter(Importer):
                         objects.append(name)
         except MALFORMED as error:
             raise unusable(error, path, _SAVE_AGAIN) from error
-        notes = refuse_objects(objects, len(arrays), str(path), _SAVE_AGAIN)
-        source = source_of_arrays(arrays, str(path), roles, options.part)
-        absent = note_absent_drops(roles, with_part_fields(archive.files).__contains__, str(path))
-        return replace(source, notes=(*notes, *source.notes, *absent))
+        return source_of_archive(arrays, path, roles, options, objects)
+
+
+def source_of_archive(
+    arrays: Arrays, path: Path, roles: Roles, options: PartOptions, objects: Sequence[str] = ()
+) -> Source:
+    """Return a source over the members of an archive; `objects` names the unreadable members."""
+    notes = refuse_objects(objects, len(arrays), str(path), _SAVE_AGAIN)
+    source = source_of_arrays(arrays, str(path), roles, options.part)
+    names = with_part_fields([*arrays, *objects])
+    absent = note_absent_drops(roles, names.__contains__, str(path))
+    return replace(source, notes=(*notes, *source.notes, *absent))

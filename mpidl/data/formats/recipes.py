@@ -7,10 +7,10 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from mpidl.data.sources.questions import RECIPES_PAGE, or_opener, suggest_opener
 from mpidl.errors import DataError
 from mpidl.extras import PIP_INSTALL
 
-RECIPES_PAGE = "docs/reference/recipes.md"
 _EXAMINED = 100  # entries of a folder that are examined
 _SEQUENCES = (
     ". That recipe encodes DNA as one-hot arrays; for a model with a tokenizer, such as ESM, write "
@@ -26,6 +26,7 @@ class FormatRecipe(NamedTuple):
         package: The library on PyPI.
         signature: Bytes that identify a file of this format, if any.
         offset: Position of the signature in the file.
+        is_ragged: Whether samples differ in size, so that the recipe is a custom dataset.
     """
 
     name: str
@@ -33,6 +34,7 @@ class FormatRecipe(NamedTuple):
     suffixes: tuple[str, ...]
     signature: bytes = b""
     offset: int = 0
+    is_ragged: bool = False
 
 
 RECIPES = (
@@ -44,8 +46,10 @@ RECIPES = (
     FormatRecipe("FITS", "astropy", (".fits", ".fit", ".fts"), b"SIMPLE  ="),
     FormatRecipe("WAV", "soundfile", (".wav", ".wave", ".flac"), b"WAVEfmt ", 8),
     FormatRecipe("h5ad", "anndata", (".h5ad",)),
-    FormatRecipe("FASTA", "biopython", (".fasta", ".fa", ".fna", ".faa", ".ffn", ".fas")),
-    FormatRecipe("extxyz", "ase", (".extxyz", ".xyz")),
+    FormatRecipe(
+        "FASTA", "biopython", (".fasta", ".fa", ".fna", ".faa", ".ffn", ".fas"), is_ragged=True
+    ),
+    FormatRecipe("extxyz", "ase", (".extxyz", ".xyz"), is_ragged=True),
 )
 
 
@@ -69,11 +73,17 @@ def reject_recipe_format(path: Path) -> None:
     files = islice(path.rglob("*"), _EXAMINED) if path.is_dir() else [path]
     for file in filter(Path.is_file, files):
         if recipe := find_recipe(file):
-            raise DataError(
-                f"is in the {recipe.name} format, which is read through a custom dataset",
-                file=file,
-                remedy=f"{PIP_INSTALL} {recipe.package}, copy the recipe of about ten lines from "
-                f"{RECIPES_PAGE}#{recipe.name.lower()} into data.py, and name it as the input: "
-                "mpidl shard data.py:NAME --arg path=PATH"
-                + (_SEQUENCES if recipe.name == "FASTA" else ""),
-            )
+            what = f"is in the {recipe.name} format, which is read with its own library"
+            remedy = f"{PIP_INSTALL} {recipe.package}, and {_describe_use(recipe)}"
+            raise DataError(what, file=file, remedy=remedy)
+
+
+def _describe_use(recipe: FormatRecipe) -> str:
+    anchor = recipe.name.lower()
+    if not recipe.is_ragged:
+        return suggest_opener("read the file", anchor)
+    dataset = (
+        f"copy the recipe from {RECIPES_PAGE}#{anchor} into data.py, and name it as the input: "
+        "mpidl shard data.py:NAME --arg path=PATH"
+    )
+    return or_opener(dataset, "read samples of one size") + _SEQUENCES * (recipe.name == "FASTA")

@@ -18,11 +18,14 @@ from mpidl.data.sources.labels import (
     plain_labels,
     without_missing,
 )
+from mpidl.data.sources.layout.named_steps import NAME_CLOCK, has_named_steps
 from mpidl.data.sources.layout.places import PLACE_NAMES
+from mpidl.data.sources.questions import STACKING, or_opener, suggest_opener
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import Roles, Source, read_keys, read_values
 from mpidl.errors import DataError
+from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
 
 
@@ -63,6 +66,7 @@ def with_user_plan(source: Source, specified: ReadingPlan) -> Source:
     if series is not None and series.why:  # inferred from the training data
         by = tuple(name for name in series.by if name in PLACE_NAMES)
         keeps_order = by == series.by and _has_trained_clock(source, series)
+        keeps_order = keeps_order or (series.order == (NAME_CLOCK,) and has_named_steps(source))
         series = SeriesPlan(by, series.order if keeps_order else ())
     if series is not None:
         source = _without_dropped_times(source, specified)
@@ -180,7 +184,7 @@ def _require_field(name: str, fields: Collection[str], role: Role, where: str) -
         file=where,
         column=name,
         option=f"--{role}",
-        remedy=f"name one of these with --{role}",
+        remedy=or_opener(f"name one of these with --{role}", "compute it"),
     )
 
 
@@ -212,7 +216,10 @@ def check_plan_applies(source: Source, specified: ReadingPlan, where: str) -> So
             f"--axes names {len(specified.axes)} axes, but {actual}",
             file=where,
             option="--axes",
-            remedy="name every axis in file order, including the sample or time axis",
+            remedy=or_opener(
+                "name every axis in file order, including the sample or time axis",
+                "reshape the arrays",
+            ),
         )
     if plan.columns:
         return source
@@ -232,6 +239,10 @@ def check_plan_applies(source: Source, specified: ReadingPlan, where: str) -> So
                 if is_of_labels
                 else f"--read {name}={kind} has no effect on an array"
             )
+    named = [specified.axes, *(array.axes for array in specified.arrays.values() if not array.why)]
+    if any(axes.count("sample") > 1 for axes in named):
+        text = "--axes: only the first 'sample' has an effect, and the others stay within a sample"
+        notes.append(WarningText(f"{text}\n  what to do: {suggest_opener(*STACKING)}"))
     if not source.aliases:
         notes += ["--rename has no effect: it applies to tables"] * bool(specified.names)
         has_form = any(column.form for column in specified.columns.values())

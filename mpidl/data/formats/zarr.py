@@ -19,6 +19,7 @@ from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf import join_datasets
 from mpidl.data.formats.roles import note_absent_drops
 from mpidl.data.schema.field import Arrays
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Importer, Roles, Source, equal_lengths, unusable
 from mpidl.data.sources.variables import VariableOptions
 from mpidl.errors import DataError
@@ -54,8 +55,10 @@ class ZarrImporter(Importer):
                 "has arrays with unnamed dimensions, so it cannot be read with --dim, --variables "
                 "or other inputs",
                 file=paths[-1],
-                remedy="write it with xarray; or shard each group on its own, without --dim and "
-                "--variables",
+                remedy=or_opener(
+                    "shard each group on its own, without --dim and --variables",
+                    "name the dimensions",
+                ),
             )
         return _plain(paths[0], groups[0]).with_notes(notes)
 

@@ -27,6 +27,7 @@ from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
 from mpidl.data.schema.moments import Moments, find_unmarked_range, statistics_of
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.log import logger
@@ -213,8 +214,11 @@ def infer_fields(source: Source) -> dict[str, Field]:
             raise DataError(
                 f"field {name!r} has dtype {np.dtype(field.dtype)}, which cannot be trained on",
                 column=name,
-                remedy="convert it to numbers; encode names of classes with "
-                "numpy.unique(y, return_inverse=True)[1]",
+                remedy=or_opener(
+                    "convert it to numbers; encode names of classes with "
+                    "numpy.unique(y, return_inverse=True)[1]",
+                    "convert it to real numbers",
+                ),
             )
         if 0 in field.shape:
             raise DataError(

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from mpidl.data.formats import open_source
 from mpidl.data.formats.sample_list import is_sample_list
 from mpidl.data.formats.tabular import Hdf5TableImporter
+from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.fields import infer_fields
 from mpidl.data.prepare.outline import FileOutline
 from mpidl.data.schema.field import Arrays, Field, to_storable
@@ -271,6 +272,8 @@ def open_parts(
 
 def _is_hdf5(path: Path) -> bool:
     """Return whether a path is a plain or encrypted HDF5 file that does not hold a table."""
+    if find_results(path):
+        return False
     return path.suffix != ".mat" and is_hdf5(path) and not Hdf5TableImporter.accepts(path)
 
 

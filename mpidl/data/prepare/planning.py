@@ -21,7 +21,7 @@ from mpidl.data.formats.merging import pair_sources
 from mpidl.data.prepare.dated import find_thinning, select_samples
 from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
-from mpidl.data.prepare.run_warnings import warn_of_trimming, warn_of_windows
+from mpidl.data.prepare.run_warnings import warn_of_snapshots, warn_of_trimming, warn_of_windows
 from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
@@ -34,6 +34,7 @@ from mpidl.data.sources.grids.aligning import (
     report_joined,
     report_step,
 )
+from mpidl.data.sources.layout.row_ids import compare_id_arrays
 from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
 from mpidl.data.sources.samples import pad_ragged
 from mpidl.data.sources.selection import find_filled, keeping_first, labeled_only, narrowed, subset
@@ -177,6 +178,8 @@ class _Planner:
             source = narrowed(open_source(self._paths, **given))
         with together(context, "padding the samples"):
             source = replace(source, notes=(*source.notes, *self._note_unused(source)))
+            if not self._by_position and (context is None or context.is_root):
+                source = source.with_notes(compare_id_arrays(source, self._windows is not None))
             if pad is not None:
                 fields = earlier.fields if earlier else {}
                 source = pad_ragged(source, pad, {name: f.shape for name, f in fields.items()})
@@ -332,6 +335,8 @@ class _Planner:
                 notes.append("--read NAME=series and NAME=time have no effect without --frames")
             return notes
         is_ordered = (plan.series and plan.series.order) or self._known or find_time_axes(source)
+        if not (is_ordered or choice.plan.series or "sample_per" in choice.reading):
+            notes += warn_of_snapshots(source)
         for name, array in () if is_ordered else plan.arrays.items():
             is_time = array.axes and array.axes[sample_axis(array.axes) or 0] == "time"
             if not is_time and name in source.fields and len(source.fields[name].shape) > 1:

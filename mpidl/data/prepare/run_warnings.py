@@ -23,6 +23,7 @@ from mpidl.log import WarningText
 
 MIN_RUN_STEPS = 3  # on average; shuffled rows ascend for 2 steps
 INTERLEAVED = 0.25  # the fraction of the steps at which interleaved runs alternate, at least
+MIN_SNAPSHOTS = 4  # files or groups
 MAX_LEAD_RATIO = 2.0  # between the 95th and the 5th percentile
 
 
@@ -105,6 +106,32 @@ def _describe_leads(
         f"{' s' * is_dated}, but a model takes them for equal; store the lead time as a field and "
         "add it with --feature, or select a period of similar steps with --sel time=FROM:TO"
     )
+
+
+def warn_of_snapshots(steps: Source) -> list[WarningText]:
+    """Return a warning if the rows that count as time steps may be the nodes of a mesh."""
+    plan = steps.plan or OPEN
+    places = steps.places
+    if places is None or not places.has_rows or plan.columns or places.blocks.first:
+        return []
+    blocks = places.blocks
+    fewest, most = blocks.rows.extent
+    is_named = any(
+        {"time", "sample"} & {*array.axes} for array in plan.arrays.values() if array.why
+    )
+    has_snapshots = fewest == most or blocks.group(0).rpartition("/")[2][:1].isdigit()
+    if is_named or most == 1 or blocks.rows.length < MIN_SNAPSHOTS or not has_snapshots:
+        return []
+    if Path(blocks.paths[0], NAME).exists():
+        return []
+    unit = "group" if blocks.groups else "file"
+    remedy = "return array[None]" if plan.opener else f"add --sample-per {unit} (for HDF5)"
+    text = (
+        f"--frames takes the {blocks.rows.values[0]:,} rows of {blocks.name(0)} for time steps; if "
+        f"they are nodes or particles, and each {unit} is one step, {remedy}. To confirm the rows, "
+        "name the first axis 'time' in --axes"
+    )
+    return [WarningText(text)]
 
 
 def _find_runs(steps: Source) -> Indices:

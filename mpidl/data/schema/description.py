@@ -240,6 +240,13 @@ class SampleTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
                 yield f"field {name!r} must have one number for each sample"
 
 
+class SampleCoordinate(msgspec.Struct, frozen=True):
+    """A coordinate along the samples, such as a level of a stacked index, with CF attributes."""
+
+    values: PackedColumn
+    attributes: dict[Literal["units", "calendar", "standard_name", "long_name"], str] = {}
+
+
 class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where each sample of a dataset comes from, so that predictions can be joined to it.
 
@@ -257,6 +264,7 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
         forecast_times: The time for which each forecast is valid, if some differ from `times`.
         grouped_by: The id or place whose groups the split has kept together, as in `--group`.
         groups: A number for the group of each sample, if `grouped_by` is set.
+        sample_coordinates: By name. A window has the coordinates of its last input step.
     """
 
     blocks: SampleBlocks
@@ -271,6 +279,7 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     forecast_times: PackedColumn | None = None
     grouped_by: str = ""
     groups: IntSequence | None = None
+    sample_coordinates: dict[str, SampleCoordinate] = {}
 
     def __post_init__(self) -> None:
         count = self.numbers.length
@@ -283,6 +292,7 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
             raise ValueError("the samples are outside their files")
         has_times = self.times is None or self.times.length % count == 0
         columns = [*self.ids.values(), self.initial_times, self.forecast_times, self.groups]
+        columns += [coordinate.values for coordinate in self.sample_coordinates.values()]
         if not has_times or any(column and column.length != count for column in columns):
             raise ValueError("ids and times must have a value for each sample")
 

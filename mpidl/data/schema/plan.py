@@ -132,6 +132,24 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     windows: tuple[int, int] | None = None
 
 
+class OpenerPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The function of --open. Only `mpidl.data.opener.function` may run it.
+
+    Attributes:
+        name: The value of --open.
+        sha256: The checksum of `source` and `imports`; see `Code.sha256`.
+        source: The content of its file; empty for a function of an installed package.
+        imports: The content of the user's files that it imports, by relative path.
+        arguments: The values of --arg, as the user has written them.
+    """
+
+    name: Annotated[str, Meta(max_length=5000, pattern=r"^[^\x00-\x1f]+:\w+\Z")]
+    sha256: Text
+    source: bytes = b""
+    imports: Mapping[Text, bytes] = {}
+    arguments: Mapping[str, str] = {}
+
+
 class AxisPick(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One value of --sel or --isel.
 
@@ -181,6 +199,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         skips_gaps: Whether windows omit the places where a regular time series lacks steps.
         up_to_0_9: Whether files are read as by releases up to 0.9.0, for their datasets and models:
             a month of a 360-day calendar has 30.44 days, and a category of pandas is its code.
+        opener: The function that has read the files; None if they were read directly.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -196,6 +215,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     picks: tuple[AxisPick, ...] = ()
     skips_gaps: bool = False
     up_to_0_9: bool = False
+    opener: OpenerPlan | None = None
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -235,6 +255,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             (*self.picks, *specified.picks),
             self.skips_gaps or specified.skips_gaps,
             self.up_to_0_9 or specified.up_to_0_9,
+            specified.opener or self.opener,
         )
 
 

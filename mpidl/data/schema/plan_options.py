@@ -137,6 +137,7 @@ _AXIS_SYNONYMS: dict[Axis, tuple[str, ...]] = {
     "channel": ("channels", "level", "levels", "band", "bands", "z", "depth"),
     "y": ("lat", "latitude", "height", "row", "rows"),
     "x": ("lon", "longitude", "width", "column", "columns"),
+    "other": ("node", "nodes", "cell", "cells", "point", "points", "particle", "particles"),
 }
 AXES |= {word: axis for axis, words in _AXIS_SYNONYMS.items() for word in words}
 

@@ -12,6 +12,7 @@ import numpy as np
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.sources.axes import read_axes, sample_axis
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import LABEL_NAMES, Roles, Source, source_from_arrays
 from mpidl.errors import DataError
 from mpidl.options import Section
@@ -246,6 +247,6 @@ def refuse_objects(names: Sequence[str], others: int, path: str, remedy: str) ->
             f"cannot be read: {names[0]!r} holds Python objects",
             file=path,
             column=names[0],
-            remedy=remedy,
+            remedy=or_opener(remedy, "convert them to arrays"),
         )
     return (f"skipped arrays of Python objects: {', '.join(names)}",) if names else ()

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from mpidl.data.schema.plan import ArrayPlan, Axis, ReadingPlan
+from mpidl.data.sources.questions import or_opener
 from mpidl.errors import DataError
 
 _SAMPLE = """
@@ -224,7 +225,7 @@ def read_axes(name: str, axes: int, specified: ReadingPlan, where: str) -> Array
                 file=where,
                 column=name,
                 option="--axes",
-                remedy=f"name each of them in --axes {name}=...",
+                remedy=or_opener(f"name each of them in --axes {name}=...", "reshape the array"),
             )
         return ArrayPlan(plan.axes, why=SAID)
     return (

@@ -21,6 +21,7 @@ from mpidl.data.sources.axes import (
     sample_axis,
     seems_first,
 )
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 
@@ -199,7 +200,10 @@ def _find_axes(
                     file=where,
                     column=name,
                     option="--axes",
-                    remedy="save the array as .npy, .npz or .h5, which allow any sample axis",
+                    remedy=or_opener(
+                        "save the array as .npy, .npz or .h5, which allow any sample axis",
+                        "transpose the array",
+                    ),
                 )
             if not plan.axes:
                 labeled = bool(source.labels)

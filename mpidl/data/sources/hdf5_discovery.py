@@ -26,6 +26,7 @@ from mpidl.data.sources.hdf5_attributes import (
     read_attributes,
     reference_system,
 )
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.storage.arrays.unwritten import UnwrittenRows, find_unwritten
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import (
@@ -252,15 +253,21 @@ def _check_lengths(
             f"{maps[whole[0]].plan.why}",
             file=path,
             column=whole[0],
-            remedy="if each file is one sample, add --sample-per file; or name the sample "
-            "dimension with --dim",
+            remedy=or_opener(
+                "if each file is one sample, add --sample-per file; or name the sample "
+                "dimension with --dim",
+                "stack the dimensions",
+            ),
         )
     if not chosen:
         raise DataError(
             "has no numeric HDF5 datasets that could be fields",
             file=path,
-            remedy="check the path; see what it holds with h5dump -H; tables of named columns are "
-            "copied by 'mpidl shard'",
+            remedy=or_opener(
+                "check the path; see what it holds with h5dump -H; tables of named columns are "
+                "copied by 'mpidl shard'",
+                "extract the arrays",
+            ),
         )
     lengths = {name: variable.samples for name, variable in chosen.items()}
     if len(set(lengths.values())) > 1:
@@ -271,7 +278,9 @@ def _check_lengths(
             "its datasets have different lengths along the first axis, which counts the samples: "
             f"{shown}",
             file=path,
-            remedy="name those to use with " + _NAME_FIELDS + ragged,
+            remedy=or_opener(
+                "name those to use with " + _NAME_FIELDS + ragged, "give the arrays one sample axis"
+            ),
         )
 
 
@@ -303,7 +312,10 @@ def _walk(
                 raise DataError(
                     f"holds more than {MAX_OBJECTS:,} datasets and groups",
                     file=file,
-                    remedy=f"select them with a pattern, as in --feature 'data/*/x'; {PER_SAMPLE}",
+                    remedy=or_opener(
+                        f"select them with a pattern, as in --feature 'data/*/x'; {PER_SAMPLE}",
+                        "select the arrays",
+                    ),
                 )
             if not _writable_in_json(path) or not plain_name(name):
                 yield repr(path), "its name cannot be used"
@@ -398,7 +410,7 @@ def choose_datasets(
                 f"has no dataset {name!r} that can be a field{why}",
                 file=file,
                 column=name,
-                remedy=nearest(name, usable) if usable else _LOOK,
+                remedy=or_opener(nearest(name, usable) if usable else _LOOK, "compute it"),
             )
         chosen[fitting[0]] = usable[fitting[0]]
     return chosen
@@ -442,8 +454,11 @@ def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str] = ()) -
                     f"{name!r} is {words[0]} here, but {words[1]} in {first.path}",
                     file=file.path,
                     column=name,
-                    remedy="only index files of one kind together; name their common fields with "
-                    + _NAME_FIELDS,
+                    remedy=or_opener(
+                        "only index files of one kind together; name their common fields with "
+                        + _NAME_FIELDS,
+                        "convert the arrays",
+                    ),
                 )
             ignored = {*UNPACKED, "missing values"} if name in unpacked else set()
             _check_meaning(name, ours, other, (first.path, file.path), ignored)
@@ -467,8 +482,11 @@ def _check_meaning(
                 f"{paths[0]}",
                 file=paths[1],
                 column=name,
-                remedy="convert the files to the same units, grid and packing, or index each "
-                "separately",
+                remedy=or_opener(
+                    "convert the files to the same units, grid and packing, or index each "
+                    "separately",
+                    "convert the values",
+                ),
             )
 
 

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
 from mpidl.data.sources import tiff
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import ConfigError, DataError, errno_of, unreadable
 from mpidl.extras import load_extra
@@ -217,7 +218,10 @@ class ImageReader:
                     raise DataError(
                         f"holds {frames} images, but must hold exactly one",
                         file=path,
-                        remedy="save each as a file, or all as one array in HDF5 or .npy",
+                        remedy=or_opener(
+                            "save each as a file, or all as one array in HDF5 or .npy",
+                            "read the frames",
+                        ),
                     )
                 yield image
         except self._pillow.DecompressionBombError as error:

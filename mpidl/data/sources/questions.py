@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase, parts_of
 
+RECIPES_PAGE = "docs/reference/recipes.md"
+STACKING = ("stack the dimensions", "columns-of-a-grid")  # arguments of `suggest_opener`
 IMPUTE = Option("--missing", "mean")
 _ANSWER = "answer"  # a phrase that all front ends print as it is
 
@@ -15,6 +17,17 @@ _ANSWER = "answer"  # a phrase that all front ends print as it is
 def suggest_option(option: str) -> MessageText:
     """Mark a shell-quoted option in a remedy as the suggested answer to its error."""
     return MessageText(Phrase(_ANSWER, option))
+
+
+def suggest_opener(action: str, recipe: str = "") -> str:
+    """Return a remedy that names --open; `action` is a verb phrase, such as "sort the rows"."""
+    anchor = f"#{recipe}" if recipe else ""
+    return f"{action} in a function for --open readers.py:FUNCTION ({RECIPES_PAGE}{anchor})"
+
+
+def or_opener(remedy: str, action: str, recipe: str = "") -> str:
+    """Return `remedy`, with `suggest_opener` as an alternative."""
+    return MessageText(remedy, "; or ", suggest_opener(action, recipe))
 
 
 def suggested_options(error: DataError) -> list[str]:

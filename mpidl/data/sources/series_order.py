@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any
 
@@ -22,6 +22,7 @@ from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.dates import read_coordinate_times
 from mpidl.data.sources.layout.file_order import find_misplaced
+from mpidl.data.sources.layout.named_steps import NAME_CLOCK, read_name_times, warn_of_name_order
 from mpidl.data.sources.layout.places import TRAJECTORY
 from mpidl.data.sources.layout.skipped_steps import find_skips
 from mpidl.data.sources.questions import suggest_option
@@ -162,6 +163,8 @@ def _require(source: Source, name: str, where: str) -> NDArray[Any]:
     """Return the values of a time or series column; raise a `DataError` if it does not exist."""
     with suppress(KeyError):
         return read_keys(source, name)
+    if name == NAME_CLOCK:
+        return read_name_times(source, where)
     remedy = nearest(name, [*(source.plan or OPEN).columns])
     if not remedy.startswith("did you mean"):
         remedy = "add the column, or choose another one, as in --read OTHER=time"
@@ -257,6 +260,17 @@ def order_steps(source: Source, where: str) -> Steps:
     Raises:
         DataError: A time is missing, or occurs twice within a series.
     """
+    steps = _sort_steps(source, where)
+    if not set(steps.plan.order) <= {FILE, "group"}:  # these two only count
+        return steps
+    if any(isinstance(note, WarningText) for note in steps.notes):
+        return steps
+    return replace(
+        steps, notes=(*steps.notes, *warn_of_name_order(source, steps.rows, steps.stops))
+    )
+
+
+def _sort_steps(source: Source, where: str) -> Steps:
     specified = source.plan.series if source.plan and source.plan.series else SeriesPlan()
     if specified.within:  # "row" joins the trajectories that several files continue
         keys = specified.by if "row" in specified.by else (TRAJECTORY,)

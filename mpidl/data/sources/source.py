@@ -29,7 +29,9 @@ from mpidl.data.schema.ragged import Integers
 from mpidl.data.schema.ranges import Indices, list_indices, overlaps
 from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces
+from mpidl.data.sources.questions import or_opener
 from mpidl.errors import DataError, errno_of, unreadable
+from mpidl.files import meant
 from mpidl.options import Section
 from mpidl.registry import NoOptions
 
@@ -579,6 +581,13 @@ def is_missing(cell: str) -> bool:
     return cell.strip().lower() in MISSING
 
 
+def require_existing(path: Path) -> None:
+    """Raise a `DataError` if an input does not exist."""
+    if not path.exists():
+        remedy = meant(path) or "check the path"
+        raise DataError("the file or folder does not exist", file=path, remedy=remedy)
+
+
 def unusable(error: Exception, path: Path, remedy: str) -> DataError:
     """Return the error for a file that could not be parsed in its format."""
     return unreadable(errno_of(error), str(path)) or DataError(
@@ -612,14 +621,17 @@ def equal_lengths(shapes: Mapping[str, tuple[int, ...]], where: str) -> int:
                 f"{name!r} is a single number, not an array of samples",
                 file=where,
                 column=name,
-                remedy="drop it, or give it a sample axis",
+                remedy=or_opener("drop it, or give it a sample axis", "repeat it for each sample"),
             )
     counts = {name: shape[0] for name, shape in shapes.items()}
     if len(set(counts.values())) != 1:
         raise DataError(
             f"the arrays have different numbers of samples: {counts}",
             file=where,
-            remedy="make them equal, or drop the arrays that are not per sample: --read NAME=drop",
+            remedy=or_opener(
+                "make them equal, or drop the arrays that are not per sample: --read NAME=drop",
+                "give the arrays one sample axis",
+            ),
         )
     return next(iter(counts.values()))
 

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.packing import Marks
+from mpidl.data.sources.questions import or_opener
 from mpidl.errors import DataError, MpidlError, errno_of, unreadable
 from mpidl.extras import load_extra, pip_install
 
@@ -176,7 +177,7 @@ def _check_series(series: Any, count: int, path: Path) -> None:
     if series.dtype.kind not in "biuf":
         what = f"holds {series.dtype} pixels, but they must be real numbers"
         remedy = "save the real and imaginary parts, or the amplitude, as bands"
-        raise DataError(what, file=path, remedy=remedy)
+        raise DataError(what, file=path, remedy=or_opener(remedy, "convert the pixels"))
     size = count * math.prod(series.shape) * series.dtype.itemsize
     if not 0 < size <= MAX_DECODED:
         what = f"has {size:,} bytes of pixels, but must have 1 to {MAX_DECODED:,}"

@@ -15,11 +15,13 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
+from mpidl.data.opener.file import STACKED
 from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
 from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
 from mpidl.data.schema.projection import describe_projection
 from mpidl.data.sources.axes import (
+    NAMES,
     SAID,
     auxiliary,
     find_dimension,
@@ -27,6 +29,7 @@ from mpidl.data.sources.axes import (
     read_axes,
     sample_axis,
 )
+from mpidl.data.sources.questions import STACKING, or_opener, suggest_opener
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
@@ -172,8 +175,9 @@ def choose_variables(
         dimensions = [find_dimension(dim, described) for dim in described[name][0]]
         specified = read_axes(name, len(dimensions), roles.plan, str(path))
         plans[name] = specified or name_axes(dimensions)
+    stacked = _stacked_dimension(dataset, plans)
     dim = options.dim or _trained_dimension(dataset, plans, roles)
-    dim = dim or _sample_dimension(dataset, plans, path)
+    dim = dim or stacked or _sample_dimension(dataset, plans, path)
     fitting = [n for n in usual if dataset[n].dims and dim in (None, *dataset[n].dims)]
     inputs = (*roles.features, *roles.known) if fitting and dim is not None else ()
     if fitting and dataset.sizes.get(dim) == 1:  # a label of the file's only time step
@@ -188,12 +192,13 @@ def choose_variables(
     plans |= {n: structs.replace(plans[n], axes=("sample", *plans[n].axes)) for n in static}
     packed = frozenset(name for name, known in roles.known.items() if "scale_factor" in known)
     whole = packed | {name for name in names if _is_label(name, roles)}
-    notes = _skipped_notes(dataset, usual, names, dim)
+    needed = [name for name in usual if name in roles.known] if roles.known else usual
+    notes = _skipped_notes(dataset, needed, names, dim)
     if strings and not roles.known:
         notes += (f"skipped, as they have several strings per sample: {list_names(strings)}",)
     if static and not roles.known:
         notes += (f"repeated for each sample, without the dimension {dim!r}: {', '.join(static)}",)
-    if not options.dim and not roles.known:
+    if not (options.dim or stacked or roles.known):
         notes += _note_sample_dimension(dataset, plans, dim)
     ranges = not roles.training.unplanned
     notes += () if ranges else _ignored_ranges(dataset, names)
@@ -226,6 +231,18 @@ def _trained_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], roles: Role
     return None
 
 
+def _stacked_dimension(dataset: Any, plans: Mapping[str, ArrayPlan]) -> str | None:
+    """Return the dimension with a stacked index, unless a time or sample dimension outranks it."""
+    if any(plan.why == SAID for plan in plans.values()):
+        return None
+    axes = {d: a for n, p in plans.items() for d, a in zip(dataset[n].dims, p.axes, strict=True)}
+    stacked: list[str] = [dim for dim in dataset.encoding.get(STACKED, ()) if dim in axes]
+    named = [dim for dim in stacked if NAMES.get(dim.lower()) == "sample"]
+    has_other = any(axis in ("sample", "time") for dim, axis in axes.items() if dim not in stacked)
+    candidates = named if named or has_other else stacked
+    return candidates[0] if len(candidates) == 1 else None
+
+
 def _is_label(name: str, roles: Roles) -> bool:
     if roles.labels or roles.plan.array(name).role:
         return name in roles.labels or roles.plan.array(name).role == "label"
@@ -239,7 +256,7 @@ def _sample_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], path: Path) 
         raise DataError(
             "has no variable with dimensions, only scalars",
             file=path,
-            remedy="check the file, or --variables",
+            remedy=or_opener("check the file, or --variables", "add a sample dimension"),
         )
     places = {name: sample_axis(plan.axes) for name, plan in plans.items() if plan.axes}
     candidates = [(name, place) for name, place in places.items() if place is not None]
@@ -302,7 +319,12 @@ def _no_variable(path: Path, dataset: Any, name: str) -> DataError:
         file=path,
         column=name,
         remedy=MessageText(
-            "name another with ", Option("--feature"), ", ", Option("--label"), " or --variables"
+            "name another with ",
+            Option("--feature"),
+            ", ",
+            Option("--label"),
+            " or --variables; or ",
+            suggest_opener("rename or compute it"),
         ),
     )
 
@@ -330,7 +352,9 @@ def check_variables(
                     f"{actual.get(key)} here and {wanted.get(key)} in {first}",
                     file=path,
                     column=name,
-                    remedy="convert the files to the same units and grid, or shard them separately",
+                    remedy=or_opener(
+                        "shard the files separately", "convert them to the same units and grid"
+                    ),
                 )
 
 
@@ -342,7 +366,7 @@ def _check_readable(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
             f"has no dimension {dim!r}, only {', '.join(map(str, dataset.dims))}",
             file=path,
             option="--dim",
-            remedy="name the dimension of the samples with --dim",
+            remedy=or_opener("name one dimension with --dim", *STACKING),
         )
     for name in chosen.names:
         if name not in dataset:
@@ -355,7 +379,10 @@ def _check_readable(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
                 f"one string per sample, but is {dataset[name].dtype}{list(dataset[name].dims)}",
                 file=path,
                 column=name,
-                remedy="name the variables with --variables, their dimension with --dim",
+                remedy=or_opener(
+                    "name the variables with --variables, their dimension with --dim",
+                    "convert or broadcast it",
+                ),
             )
 
 

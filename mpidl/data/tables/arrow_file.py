@@ -14,6 +14,7 @@ import pyarrow as arrow
 from pyarrow import compute, ipc, json, parquet
 
 from mpidl.data.schema.ranges import overlaps
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.data.tables.arrays import one
 from mpidl.data.tables.folders import JSON_SUFFIXES, list_table_files, partition_columns
@@ -255,4 +256,6 @@ def _check_schema(part: ArrowFile, first: ArrowFile) -> None:
         if kind != expected:
             what = f"the column {name!r} holds {kind}, but {expected} in {first.path}"
             remedy = "convert the column to one type in all files"
-            raise DataError(what, file=part.path, column=name, remedy=remedy)
+            raise DataError(
+                what, file=part.path, column=name, remedy=or_opener(remedy, "convert it")
+            )

@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES, walk_files
+from mpidl.data.sources.questions import or_opener
 from mpidl.errors import DataError
 
 ARROW_SUFFIXES = (".parquet", ".pq", ".arrow", ".arrows", ".feather")
@@ -43,7 +44,13 @@ def order_table_files(folder: Path, files: Sequence[Path]) -> list[Path]:
     splits = {split for file in files for split in _SPLIT.findall(str(file.relative_to(folder)))}
     if (folder / "_delta_log").exists() or any(folder.glob("metadata/*.metadata.json")):
         what = "is a Delta Lake or Iceberg table, whose files may include deleted rows"
-        raise DataError(what, file=folder, remedy="export its current version to Parquet")
+        raise DataError(
+            what,
+            file=folder,
+            remedy=or_opener(
+                "export its current version to Parquet", "read it with its own library"
+            ),
+        )
     if len(splits) > 1 or not files:
         what = f"holds the splits {', '.join(sorted(splits))}" if files else "holds no tables"
         raise DataError(what, file=folder, remedy="name the folder or the files of one split")

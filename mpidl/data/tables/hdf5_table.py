@@ -17,6 +17,7 @@ from mpidl.data.schema.plan import OPEN, READ_AS_0_9, ReadingPlan
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.sources.hdf5_discovery import list_variables
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.hdf5 import h5py, has_plain_records, is_record, open_file, trusted_dataset
 from mpidl.data.tables.pandas_names import join_levels, read_names_up_to_0_9, read_pickled_names
@@ -126,7 +127,12 @@ class Hdf5Table(StoredTable):
             if codes.max(initial=-1) < len(values):
                 return values.take(arrow.array(codes, mask=codes < 0))
         what = f"the categories of the column {name!r} cannot be read"
-        raise DataError(what, file=path, column=name, remedy="save the frame with to_parquet")
+        raise DataError(
+            what,
+            file=path,
+            column=name,
+            remedy=or_opener("save the frame with to_parquet", "read it with pandas"),
+        )
 
 
 def _has_numbers(values: Iterable[object]) -> bool:
@@ -358,7 +364,7 @@ def _choose(
     if not tables and not wanted:
         what = "has no table whose column names are strings, numbers or levels of these"
         remedy = "save a frame with to_parquet; for arrays, use --format hdf5"
-        raise DataError(what, file=path, remedy=remedy)
+        raise DataError(what, file=path, remedy=or_opener(remedy, "read it with pandas"))
     if wanted is None or wanted.strip("/") not in tables:
         what = f"has no table {wanted!r}" if wanted else "holds several tables"
         raise DataError(
@@ -371,7 +377,11 @@ def _choose(
         )
     if not (columns := tables[wanted.strip("/")]):
         what = f"the table {wanted!r} has only pickled columns, which are never read"
-        raise DataError(what, file=path, remedy="save the frame with to_parquet")
+        raise DataError(
+            what,
+            file=path,
+            remedy=or_opener("save the frame with to_parquet", "read it with pandas"),
+        )
     unique_names([*columns, *(name for name in columns if columns[name].is_repeated)], path)
     return wanted.strip("/"), columns
 

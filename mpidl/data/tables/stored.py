@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import overlaps
-from mpidl.data.sources.questions import suggest_option
+from mpidl.data.sources.questions import or_opener, suggest_option
 from mpidl.data.tables.arrays import to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
 from mpidl.data.tables.source import Piece, TableFile
@@ -124,7 +124,9 @@ def unusable_type(kind: Any, name: str, where: str) -> DataError:
     """Return the error for a column whose Arrow type `kind` cannot be converted to numbers."""
     what = f"the column {name!r} holds {kind}, which is not a number or a list of numbers"
     remedy = "ignore it with " + suggest_option(write_option("--read", name, "drop"))
-    return DataError(what, file=where, column=name, remedy=remedy)
+    return DataError(
+        what, file=where, column=name, remedy=or_opener(remedy, "convert it to numbers")
+    )
 
 
 def _pandas_type(field: Any) -> str:
@@ -238,7 +240,10 @@ def _length(column: Any, name: str, where: str) -> int:
             f"the column {name!r} holds lists of {lengths[0]} to {lengths[-1]} elements",
             file=where,
             column=name,
-            remedy="pad them to one length; only the outermost lists of a feature may differ",
+            remedy=or_opener(
+                "pad them to one length; only the outermost lists of a feature may differ",
+                "pad the lists",
+            ),
         )
     return int(lengths[0]) if len(lengths) else 1
 
@@ -254,11 +259,16 @@ class FrameTable(HeldTable):
     """
 
     def __init__(self, frame: Any) -> None:
-        self.names = unique_names([str(name) for name in frame.columns], "x")
-        columns = [_to_arrow(frame[name]) for name in frame.columns]
-        self._table = arrow.table(columns, list(self.names))
+        self._table = frame_to_table(frame)
+        self.names = tuple(self._table.column_names)
         self.schema = self._table.schema
         self.total = len(frame)
+
+
+def frame_to_table(frame: Any) -> arrow.Table:
+    """Convert the columns of a DataFrame; raise a `DataError` if two have the same name."""
+    names = unique_names([str(name) for name in frame.columns], "x")
+    return arrow.table([_to_arrow(frame[name]) for name in frame.columns], list(names))
 
 
 def _to_arrow(column: Any) -> Any:

@@ -11,6 +11,7 @@ import numpy as np
 from mpidl.checkpoint import Meta
 from mpidl.comm.context import together
 from mpidl.data.formats import choose_importers
+from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.prepare.recall import Options
 from mpidl.data.schema.field import Field, refuse_other
@@ -45,6 +46,8 @@ def find_former_table(meta: Meta) -> StepData | None:
 
 def holds_table(paths: Sequence[Path], trained: StepData, options: Options) -> bool:
     """Return whether files hold a table, as opposed to arrays with the names of the fields."""
+    if results := find_results(paths[0]):
+        return results.kind == "DataFrame"
     if is_hdf5(paths[0]) and ("table" in options or (trained.plan or OPEN).files):
         from mpidl.data.tables.hdf5_table import find_tables
 

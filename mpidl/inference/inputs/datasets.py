@@ -69,7 +69,7 @@ class DataChoice:
             ConfigError: `arguments` are given, but `name` is not a dataset class or function.
         """
         if arguments and not names_dataset(name):
-            what = f"--arg needs a dataset class or function, but the data is {name!r}"
+            what = f"--arg needs --open, or a dataset class or function, but the data is {name!r}"
             raise ConfigError(what, option="--arg", remedy="remove it, or name data.py:NAME")
         return cls(name, arguments)
 

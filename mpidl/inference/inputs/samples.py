@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.data.admission import open_signed
 from mpidl.data.aligned import align_manifest, align_reader
+from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, refuse_other
@@ -653,13 +654,16 @@ def identify_samples(paths: Sequence[Path], options: Mapping[str, Any]) -> str:
     """Return a fingerprint of the data, so that a prediction resumes only on the same data.
 
     For a dataset it covers the manifest, which holds the shard digests. For raw files it covers
-    their names, sizes and modification times. The reading `options` are included.
+    their names, sizes and modification times. The reading `options` and --open are included.
 
     Raises:
         DataError: A file cannot be accessed.
     """
     digest = hashlib.sha256()
     for path in paths:
+        if (results := find_results(path)) and (plan := results.plan):
+            function = plan.name.rpartition(":")[2]
+            digest.update(ascii((plan.sha256, function, sorted(plan.arguments.items()))).encode())
         with reading(path):
             if is_dataset([path]):
                 digest.update(content_sha256(path / MANIFEST).encode())

@@ -15,6 +15,8 @@ from mpidl.config.defaults import has_default
 from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.formats.stored import describe_stored
+from mpidl.data.opener.file import find_results
+from mpidl.data.opener.function import OpenerChoice
 from mpidl.data.prepare.recall import open_for_step, open_plainly, with_other_arrays
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
@@ -80,6 +82,7 @@ class PredictionSettings:
         arguments: Keyword arguments of a custom dataset.
         errors: The file that lists the bad records; None makes a bad record end the job.
         split: See `DataChoice`.
+        opener: The values of --open and --arg.
     """
 
     outputs: Sequence[str] | None = ()
@@ -92,6 +95,7 @@ class PredictionSettings:
     arguments: Mapping[str, Any] = field(default_factory=dict)
     errors: Path | None = None
     split: str = ""
+    opener: OpenerChoice = field(default_factory=OpenerChoice)
 
 
 class WorkChooser:
@@ -121,6 +125,9 @@ class WorkChooser:
         if settings.split:  # as in the run
             by_position = by_position or bool(self._predictor.config.data.by_position)
             return DataChoice(name, split=settings.split, by_position=by_position)
+        if find_results(paths[0]):  # a folder such as "100" is not a sample count here
+            name = f"./{name}" if name.isdecimal() else name
+            return DataChoice(name, by_position=by_position)
         choice = replace(DataChoice.typed(name, settings.arguments), by_position=by_position)
         if len(paths) > 1 and (choice.is_custom or any(is_dataset([path]) for path in paths)):
             what, remedy = f"expected one dataset, got {len(paths)}", "run one job for each dataset"
@@ -448,6 +455,8 @@ def _holds_arrays(
     from mpidl.data.records.record import record_kind
 
     first = paths[0]
+    if find_results(first):
+        return True
     if first.is_dir() and plan and plan.files:  # the run was trained on arrays
         with reading(first):
             if any(entry.suffix.lower() in SUFFIXES for entry in first.iterdir()):

@@ -29,6 +29,7 @@ from mpidl.files.outages import (
     running_job,
 )
 from mpidl.inference.inputs.datasets import DataChoice
+from mpidl.inference.inputs.opener import ModelOpener
 from mpidl.inference.inputs.samples import as_trained, is_dataset
 from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.choice import PredictionSettings, WorkChooser
@@ -124,6 +125,7 @@ class PredictionJob:
         self.settings = settings
         self.context = context
         self._open_work = open_work or WorkChooser(predictor, settings, context)
+        self._opener = None if open_work else ModelOpener(predictor, context, settings.opener)
         self._loop = ChunkLoop(context, skips=settings.errors is not None)
         self._has_previewed = False
         self._opened: list[PredictionResult] = []  # the progress at the start of each attempt
@@ -209,6 +211,7 @@ class PredictionJob:
             confirm_shared(context, out, option="--out")
         confirm_inputs(context, [] if is_dataset(paths) else paths)  # `Reader` compares those
         with ExitStack() as resources:
+            paths = self._open_files(paths, out, resources)
             work = self._open_work(paths, resources)
             store: Store
             if out is None:
@@ -235,6 +238,21 @@ class PredictionJob:
             progress(layout.samples)
             store.verify()
             return self._conclude(paths, out, work, store, result)
+
+    def _open_files(
+        self, paths: Sequence[Path], out: Path | None, resources: ExitStack
+    ) -> Sequence[Path]:
+        """Apply the function of --open, and check that --join gets a table. Collective."""
+        settings = self.settings
+        if self._opener is not None and not settings.split:
+            format = settings.source.get("format")
+            paths = resources.enter_context(
+                self._opener.opening(paths, out, settings.seal_for, format)
+            )
+        if settings.join:
+            check = partial(choose_importers, paths, **settings.source)
+            self.context.on_root(check, "checking --join")
+        return paths
 
     def _watch_ranges(self, work: ChunkWork) -> RangeWatch | None:
         """Let the work count inputs that are far outside their training range. Collective."""
@@ -374,7 +392,7 @@ class PredictionJob:
             refuse_existing(path, overwrite=replaces, option=option)
 
     def _check_joined(self, paths: Sequence[Path], out: Path) -> None:
-        """Check that --join has a table as input and a .csv file as output."""
+        """Check that --join has raw files as input and a .csv file as output."""
         if out.suffix != TABLE:
             what = f"can write only {TABLE} files, got {out.suffix}"
             raise ConfigError(what, option="--join", remedy=f"name a file {TABLE} with --out")
@@ -384,7 +402,6 @@ class PredictionJob:
                 option="--join",
                 remedy="give the table itself, or omit --join",
             )
-        choose_importers(paths, **self.settings.source)
 
     def _publish(
         self, paths: Sequence[Path], out: Path, store: PredictionFile, result: PredictionResult

@@ -21,6 +21,7 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.datasets import DataChoice
+from mpidl.inference.inputs.opener import ModelOpener
 from mpidl.inference.inputs.samples import is_dataset, open_raw
 from mpidl.inference.jobs.choice import PredictionSettings
 from mpidl.inference.jobs.job import PredictionJob
@@ -112,8 +113,9 @@ def first_samples(predictor: Predictor, folder: str, count: int) -> Arrays:
     """Return the input fields of up to `count` samples of a dataset or a raw file."""
     path = Path(folder)
     if not is_dataset([path]):
-        samples = open_raw([path], predictor.task, loud=False)
-        return samples.read(0, min(count, len(samples)))
+        with ModelOpener(predictor, None).opening([path]) as paths:
+            samples = open_raw(paths, predictor.task, loud=False)
+            return samples.read(0, min(count, len(samples)))
     with Reader(folder, driver="posix", fields=predictor.spec.field_names) as reader:
         return reader.read([(0, min(count, len(reader)))])
 

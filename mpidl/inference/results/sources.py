@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm import phases
-from mpidl.data.schema.description import GREGORIAN, SampleOrigins
+from mpidl.data.schema.description import GREGORIAN, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.field import Reference, plain_name
-from mpidl.data.schema.grid import FieldGrid, GridAxis, GridCoordinate
+from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAxis, GridCoordinate
 from mpidl.data.schema.grid_comparison import is_same_step
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.projection import GridMapping, read_grid_mapping
@@ -25,7 +25,7 @@ from mpidl.data.sources.layout.dates import EPOCH, advance_times
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.scales import NO_VARIABLE
 from mpidl.extras import load_extra
-from mpidl.inference.inputs.ids import SAMPLE, Columns
+from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.inference.results.grids import STEP, OutputGrids
 from mpidl.task import Task
 from mpidl.task.rollout import Rollout
@@ -50,6 +50,7 @@ class SourceColumns:
         interval: The length of such a step in training; 0 if it is unknown.
         keeps_axis_names: Whether the dimensions that 0.8.0 has called NAME_axis_N keep that name.
         mappings: The dimensions and the grid mapping of each field of the data that has one.
+        reserved: The names of other arrays, which the coordinates of the samples must avoid.
     """
 
     origins: SampleOrigins
@@ -61,6 +62,7 @@ class SourceColumns:
     interval: float = 0.0
     keeps_axis_names: bool = False
     mappings: tuple[tuple[frozenset[str], GridMapping], ...] = ()
+    reserved: frozenset[str] = frozenset()
 
     @staticmethod
     def of(
@@ -80,7 +82,13 @@ class SourceColumns:
             for name, grid in given.items()
             if (mapping := read_grid_mapping(references.get(name, {})))
         )
-        sources = replace(sources, mappings=mappings)
+        reserved = {SAMPLE, KEY, *BOOKKEEPING, "crs", "value", "label", "class"}
+        if steps or origins.initial_times or isinstance(task, Rollout):
+            reserved |= {STEP, "initial_time", "valid_time"}
+        for grid in (*given.values(), *(spec.grids or NO_GRIDS).fields.values()):
+            reserved.update(axis.title for axis in grid.axes)
+            reserved.update(name for name, item in grid.coordinates.items() if item.axes)
+        sources = replace(sources, mappings=mappings, reserved=frozenset(reserved))
         if isinstance(task, Rollout):
             return replace(sources, history=task.options.history)
         series = (spec.plan or OPEN).series
@@ -113,7 +121,20 @@ class SourceColumns:
             while name in columns:
                 name += "_"
             columns[name] = column.take(samples)
-        return {PREFIX + name: values for name, values in columns.items()}
+        columns = {PREFIX + name: values for name, values in columns.items()}
+        for name, coordinate in self._coordinates.items():
+            columns.setdefault(name, coordinate.values.take(samples))
+        return columns
+
+    @cached_property
+    def _coordinates(self) -> dict[str, SampleCoordinate]:
+        """The coordinates of the samples, by their names in the file."""
+        coordinates = {}
+        for name, coordinate in self.origins.sample_coordinates.items():
+            key = f"{name}_of_sample" if name in self.reserved or name.startswith(PREFIX) else name
+            if plain_name(key):
+                coordinates[key] = coordinate
+        return coordinates
 
     def _take_times(self, samples: Indices) -> NDArray[Any]:
         times = self.origins.times
@@ -149,13 +170,17 @@ class SourceColumns:
                 file[name][low : low + len(values)] = values.astype(file[name].dtype)
         if TIME in names and self.origins.times and self.origins.calendar:
             file[TIME].attrs.update(units=EPOCH, calendar=self.origins.calendar)
+        coordinates = [name for name in names if name in self._coordinates and name in file]
+        for name in coordinates:
+            file[name].attrs.update(self._coordinates[name].attributes)
+            _hide_invalid_time_units(file[name])
         present = [name for name in outputs if name in file]
         grids = {name: self.grids.describe(name, file[name].shape[1:]) for name in present}
         # Up to 0.8.0 the sizes decided, and xarray must still open the files that it could open.
         is_gridded = (
             any(g.names) or self.grids.guessed.has_sizes_of_field(g.shape) for g in grids.values()
         )
-        if self.is_netcdf or any(is_gridded):
+        if self.is_netcdf or coordinates or any(is_gridded):
             taken = {*file, *(name for grid in grids.values() for name in grid.names)}
             names += self._write_times(file, np.asarray(kept, np.int64), taken)
             if self.keeps_axis_names:
@@ -254,22 +279,34 @@ class SourceColumns:
 
     def with_dates(self, columns: Columns, *, as_text: bool) -> Columns:
         """Return the columns with the times as datetime64, or as ISO 8601 strings."""
-        calendar = self.origins.calendar
-        if TIME not in columns or not (calendar and self.origins.times):
-            return columns
-        seconds = columns[TIME]
-        if calendar in GREGORIAN:
-            dates = (
-                seconds.astype("M8[s]")
-                if seconds.dtype.kind == "i"
-                else np.rint(seconds * 1e6).astype("M8[us]")
-            )
-            return columns | {TIME: dates.astype("S") if as_text else dates}
-        try:
-            moments = load_extra("cftime", "writing dates").num2date(seconds, EPOCH, calendar)
-        except ValueError:  # an unknown calendar
-            return columns
-        return columns | {TIME: to_utf8(m.isoformat() for m in moments.flat).reshape(seconds.shape)}
+        calendars = {n: item.attributes.get("calendar") for n, item in self._coordinates.items()}
+        calendars[TIME] = self.origins.calendar if self.origins.times else ""
+        return columns | {
+            name: _to_dates(columns[name], calendar, as_text=as_text)
+            for name, calendar in calendars.items()
+            if calendar and name in columns
+        }
+
+
+def _to_dates(seconds: NDArray[Any], calendar: str, *, as_text: bool) -> NDArray[Any]:
+    if calendar in GREGORIAN:
+        if seconds.dtype.kind == "i":
+            dates = seconds.astype("M8[s]")
+        else:
+            dates = np.rint(seconds * 1e6).astype("M8[us]")
+        return dates.astype("S") if as_text else dates
+    try:
+        moments = load_extra("cftime", "writing dates").num2date(seconds, EPOCH, calendar)
+    except ValueError:  # an unknown calendar
+        return seconds
+    return to_utf8(moment.isoformat() for moment in moments.flat).reshape(seconds.shape)
+
+
+def _hide_invalid_time_units(dataset: Any) -> None:
+    """Rename units such as "minutes since start", with which xarray cannot open the file."""
+    units = dataset.attrs.get("units", "")
+    if "since" in units and not _TIME_UNITS.match(units):
+        dataset.attrs["original_units"] = dataset.attrs.pop("units")
 
 
 def _create_column(
@@ -337,9 +374,7 @@ class _CoordinateWriter:
                     shape = [grid.shape[axis] for axis in coordinate.axes]
                     written = self._write(chosen, coordinate, shape)
                     self._attach_scales(written, along)
-                    units = coordinate.attributes.get("units", "")
-                    if "since" in units and not _TIME_UNITS.match(units):  # xarray would fail
-                        written.attrs["original_units"] = written.attrs.pop("units")
+                    _hide_invalid_time_units(written)
                 auxiliary.append(chosen)
         return auxiliary
 

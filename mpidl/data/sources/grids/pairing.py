@@ -22,6 +22,7 @@ from mpidl.data.schema.grid_comparison import (
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.dates import Times, read_row_coordinate, write_time
 from mpidl.data.sources.layout.file_order import natural_key
+from mpidl.data.sources.layout.row_ids import compare_id_columns
 from mpidl.data.sources.selection import reordered
 from mpidl.data.sources.source import Source, name_files, read_values
 from mpidl.log import WarningText
@@ -96,6 +97,11 @@ def have_same_rows(source: Source, partner: Source) -> bool:
 
 def pair_rows(source: Source, partner: Source) -> Source:
     """Return `source` with its samples in the order of `partner`, and with notes on that."""
+    source = _order_like(source, partner)
+    return source.with_notes(compare_id_columns(source, partner))
+
+
+def _order_like(source: Source, partner: Source) -> Source:
     if source.samples != partner.samples or not (source.places and partner.places):
         return source
     blocks = source.places.blocks

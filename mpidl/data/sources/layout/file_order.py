@@ -8,6 +8,7 @@ from decimal import Decimal
 from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 from mpidl.comm import launcher
 from mpidl.log import WarningText, logger
@@ -66,6 +67,35 @@ def doubt_decimals(paths: Sequence[str]) -> list[str]:
             )
             return [WarningText(text)]
     return []
+
+
+class NumberedName(NamedTuple):
+    """The real numbers in a name, and the strings around them."""
+
+    strings: tuple[str, ...]
+    numbers: tuple[Decimal, ...]
+
+
+def parse_numbered_names(names: Sequence[str]) -> list[NumberedName]:
+    """Split names such as "u_0.25", "0_25", "t0p25", "2.5E-01" or "t-3", in a common notation."""
+    fraction = r"\.[0-9]+"
+    marked = r"[_p,]([0-9]+)(?![0-9]|[_.][0-9])"
+    digits = {found[-1] for name in names if (found := re.findall(f"[0-9]{marked}", name))}
+    # Decimals of varying width have no trailing zeros, so "1_9" and "1_10" are pairs of integers.
+    if len(set(map(len, digits))) == 1 or not any(len(d) > 1 and d[-1] == "0" for d in digits):
+        fraction += "|" + marked.replace("(", "(?:", 1)
+    number = rf"[0-9]+(?:{fraction})?(?:(?:[eE][+-]?|[dD][+-])[0-9]{{1,3}}(?![0-9a-zA-Z]))?"
+    notation = str.maketrans("_p,dD", "...ee")
+
+    def parse(name: str, sign: str) -> NumberedName:
+        parts = re.split(f"({sign}{number})", name)
+        numbers = (Decimal(part.translate(notation)) for part in parts[1::2])
+        return NumberedName(tuple(parts[::2]), tuple(numbers))
+
+    # A hyphen after a letter is a minus sign only if other names lack it.
+    signs = ("(?:(?<![^/_=])[+-])?", "(?:(?<![0-9])[+-])?")
+    readings = ([parse(name, sign) for name in names] for sign in signs)
+    return min(readings, key=lambda parsed: len({name.strings for name in parsed}))
 
 
 def find_misplaced(paths: Sequence[str]) -> tuple[str, str] | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -13,17 +14,18 @@ from msgspec import UNSET, UnsetType
 from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import MAP_AXES
-from mpidl.data.schema.description import SampleBlocks, SampleOrigins
+from mpidl.data.schema.description import SampleBlocks, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
-from mpidl.data.sources.layout.dates import read_clock
+from mpidl.data.sources.layout.dates import EPOCH, read_clock
 from mpidl.data.sources.layout.gaps_up_to_0_9 import guess_gaps
 from mpidl.data.sources.layout.places import SourcePlaces, WindowPlaces, is_id_name
 from mpidl.data.sources.layout.skipped_steps import SKIP, select_missing_rows
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import MpidlError
+from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.log import logger
 
 MAX_ID_LENGTH = 256  # characters; a longer string is text
@@ -106,7 +108,26 @@ def describe_origins(
         forecast_times=forecast,
         grouped_by=places.grouped_by,
         groups=None if places.groups is None else IntSequence.of(places.groups[source.numbers]),
+        sample_coordinates=_read_coordinates(places, source.numbers),
     )
+
+
+def _read_coordinates(places: SourcePlaces, numbers: Indices | None) -> dict[str, SampleCoordinate]:
+    """Return the readable coordinates of the samples, with dates as seconds since 1970."""
+    coordinates = {}
+    for name, stored in places.coordinates.items():
+        assert places.column is not None and places.times is not None
+        attributes: dict[Any, str] = dict(stored)
+        with suppress(KeyError), ignoring_all_but_outages(MpidlError):
+            values = places.column(name)
+            if values.dtype.kind in "biuf":
+                values, calendar = places.times(name)
+                attributes |= {"units": EPOCH, "calendar": calendar} if calendar else {}
+            elif not all(map(_is_short_string, values.tolist())):
+                continue
+            values = values if numbers is None else values[places.rows_of(numbers)]
+            coordinates[name] = SampleCoordinate(pack_column(values), attributes)
+    return coordinates
 
 
 def _read_ids(places: SourcePlaces, numbers: Indices | None) -> dict[str, PackedColumn]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -69,6 +69,7 @@ class SourcePlaces:
         grouped_by: The column or place whose groups the split keeps together.
         groups: The group of each source number, if `grouped_by` is set.
         find_infinity: Returns the error for a field's first infinite cell in a table, or None.
+        coordinates: The attributes of each coordinate with one value per row, by name.
     """
 
     blocks: SampleBlocks
@@ -82,6 +83,7 @@ class SourcePlaces:
     grouped_by: str = ""
     groups: Indices | None = None
     find_infinity: Callable[[str], DataError | None] | None = None
+    coordinates: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
     def codes(self, name: str, numbers: Indices) -> Indices:
         """Return an integer for the file, group, row or trajectory of some source numbers."""

@@ -17,6 +17,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.layout.dates import has_time_variable
+from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import DataError
 from mpidl.log import WarningText
@@ -98,7 +99,9 @@ def _count_steps(
                 f"{expected[number]:,}, in {blocks.name(int(number))}",
                 file=where,
                 column=name,
-                remedy="choose fields with equally many steps",
+                remedy=or_opener(
+                    "choose fields with equally many steps", "select the common steps"
+                ),
             )
     for name, field in source.fields.items():
         is_named = field.axis_names or (source.plan or OPEN).array(name).why == SAID

@@ -1,0 +1,228 @@
+"""Loads the function of --open, from the user's file or from the copy in a reading plan."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from msgspec import structs
+
+from mpidl.comm import launcher
+from mpidl.comm.context import Context, together
+from mpidl.data.custom.names import is_custom_dataset
+from mpidl.data.schema.manifest import holds_dataset
+from mpidl.data.schema.plan import OpenerPlan
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.files import read_value
+from mpidl.log import logger
+from mpidl.storage import SealFor, write_output
+from mpidl.usercode.allowed import find_approved_use, read_named, record_use
+from mpidl.usercode.code import Code
+from mpidl.usercode.copies import LARGEST_COPY
+from mpidl.usercode.imports import ImportedFile
+from mpidl.usercode.local import is_installed
+
+NO_OPENER = "none"  # the value of --open that reads the files directly
+COPY_FOLDER = Path("code", "open")  # in a run directory
+
+
+@dataclass(frozen=True)
+class Opener:
+    """A loaded function, and the plan that has its arguments."""
+
+    function: Callable[..., object]
+    plan: OpenerPlan
+
+    def __call__(self, path: Path) -> object:
+        arguments = {key: read_value(text) for key, text in self.plan.arguments.items()}
+        return self.function(path, **arguments)
+
+    def describe(self, line: int | None = None) -> str:
+        """Return the function's name with a line, by default the line of its definition."""
+        code = getattr(inspect.unwrap(self.function), "__code__", None)
+        if code is None or not self.plan.source:
+            return self.plan.name
+        name = self.plan.name.rpartition(":")[2]
+        return f"{name} ({Path(code.co_filename).name}, line {line or code.co_firstlineno})"
+
+
+@dataclass(frozen=True)
+class OpenerChoice:
+    """The values of --open and --arg, as the user has written them."""
+
+    name: str = ""
+    arguments: Mapping[str, str] = field(default_factory=dict)
+
+    def applies(
+        self, paths: Sequence[Path], stored: OpenerPlan | None, format: str | None = None
+    ) -> bool:
+        """Return whether the inputs pass through a function, which datasets never do.
+
+        Args:
+            stored: The function that a model, or the dataset of --like, remembers.
+            format: The value of --format.
+
+        Raises:
+            ConfigError: A format is given too.
+        """
+        if self.name == NO_OPENER or not (self.name or stored):
+            return False
+        is_code = is_custom_dataset(str(paths[0])) and not paths[0].exists()
+        if is_code or holds_dataset(paths[0]):
+            if self.name and not launcher.rank():
+                logger.notice(f"--open has no effect on the dataset {paths[0]}")
+            return False
+        if format:
+            raise ConfigError(
+                "does not apply to files that the function of --open reads",
+                option="--format",
+                remedy=f"omit --format, or read the files directly with --open {NO_OPENER}",
+            )
+        return True
+
+    def load(self, stored: OpenerPlan | None, context: Context | None) -> Opener:
+        """Load the named function, or else the remembered function. Collective.
+
+        Raises:
+            ConfigError: The function cannot be loaded, lacks consent, or has other parameters.
+        """
+        is_root = context is None or context.is_root
+        with together(context, "loading the function of --open"):
+            if self.name or stored is None:
+                opener = self._load_named(stored, is_root=is_root)
+            else:
+                function = _load(_recall(stored, warns=is_root))
+                arguments = {**stored.arguments, **self.arguments}
+                opener = Opener(function, structs.replace(stored, arguments=arguments))
+            _check_parameters(opener)
+        if is_root and (not self.name or opener.plan.arguments != self.arguments):
+            logger.notice(f"reading the files like the training data: {write_options(opener.plan)}")
+        return opener
+
+    def _load_named(self, stored: OpenerPlan | None, *, is_root: bool) -> Opener:
+        if not self.name.rpartition(":")[2].isidentifier() or ":" not in self.name:
+            what = f"expected FILE.py:FUNCTION or MODULE:FUNCTION, got {self.name!r}"
+            raise ConfigError(what, option="--open", remedy="write it as in readers.py:columns")
+        code = read_named(self.name, "--open")
+        if code.module and is_installed(code.path):  # a library may be upgraded
+            code = Code(code.name, code.path, b"")
+        imports = {file.relative: file.content for file in code.imports}
+        if sum(map(len, [code.content, *imports.values()])) > LARGEST_COPY:
+            what = f"must have at most {LARGEST_COPY >> 20} MiB, with the local files it imports"
+            raise ConfigError(what, file=code.path, remedy="install those files as a package")
+        function = _load(code)
+        arguments = dict(self.arguments)
+        if stored is not None and stored.name.endswith(f":{code.attribute}"):
+            kept = {key: text for key, text in stored.arguments.items() if _takes(function, key)}
+            arguments = kept | arguments
+        plan = OpenerPlan(self.name, code.sha256, code.content, imports, arguments)
+        if is_root:
+            record_use(code, _describe_use(plan))
+        return Opener(function, plan)
+
+
+def write_options(plan: OpenerPlan) -> str:
+    """Return the options that name a function and its arguments, quoted for a shell."""
+    words = [word for key, text in plan.arguments.items() for word in ("--arg", f"{key}={text}")]
+    return shlex.join(["--open", plan.name, *words])
+
+
+def _describe_use(plan: OpenerPlan) -> str:
+    """Return the subject of consent besides the code. Arguments can select any behavior."""
+    return repr(("--open", sorted(plan.arguments.items())))
+
+
+def _stored_code(plan: OpenerPlan, path: Path) -> Code:
+    imports = (ImportedFile(n, path.parent / n, text) for n, text in sorted(plan.imports.items()))
+    return Code(plan.name, path, plan.source, path, tuple(imports))
+
+
+def _recall(plan: OpenerPlan, *, warns: bool) -> Code:
+    """Return the stored copy of a function that this user has named with the same arguments."""
+    path = find_approved_use(_stored_code(plan, Path()), _describe_use(plan))
+    if path is None:
+        copy = f" (a run has a copy in {COPY_FOLDER})" if plan.source else ""
+        raise ConfigError(
+            f"the training files were read by {plan.name}, which you have not approved here",
+            option="--open",
+            remedy=f"review that function{copy}, and if you trust it, name its file once, as in "
+            f"{write_options(plan)}; or read the files directly with --open {NO_OPENER}",
+        )
+    code = _stored_code(plan, path)
+    if warns and plan.source and _has_changed(code):
+        current = plan.name if code.module else f"{path}:{code.attribute}"
+        logger.warning(
+            f"{path} or one of its imports has changed since the training data were read, so the "
+            f"stored copy is used; for the current version, add --open {shlex.quote(current)}"
+        )
+    return code
+
+
+def _has_changed(code: Code) -> bool:
+    try:
+        current = Code(code.name, code.path, code.path.read_bytes()).with_current_imports()
+    except (OSError, MpidlError):
+        return False  # there is no other version
+    return current.sha256 != code.sha256
+
+
+def _load(code: Code) -> Callable[..., object]:
+    function: Callable[..., object]
+    if code.content or not code.module:
+        function = code.load()
+        return function
+    try:
+        function = getattr(importlib.import_module(code.module), code.attribute)
+    except (ImportError, AttributeError) as error:
+        what = f"{code.name} cannot be imported: {error}"
+        raise ConfigError(what, option="--open", remedy="install it, or check the name") from error
+    return function
+
+
+def _takes(function: Callable[..., object], key: str) -> bool:
+    try:
+        with suppress(ValueError):  # a compiled function may have no signature
+            inspect.signature(function).bind_partial(Path(), **{key: None})
+    except TypeError:
+        return False
+    return True
+
+
+def _check_parameters(opener: Opener) -> None:
+    try:
+        with suppress(ValueError):  # a compiled function may have no signature
+            inspect.signature(opener.function).bind(Path(), **opener.plan.arguments)
+    except TypeError as error:
+        raise ConfigError(
+            f"{opener.describe()} must take a path and the values of --arg: {error}",
+            option="--arg",
+            remedy="give one --arg KEY=VALUE for each further parameter, and no others",
+        ) from None
+
+
+def write_opener_copy(plan: OpenerPlan, run: Path, seal_for: SealFor) -> None:
+    """Write the function's files into a run directory, for review. mpidl never reads them."""
+    if not plan.source:
+        return
+    source = plan.name.rpartition(":")[0]
+    main = Path(source).name if source.endswith(".py") else f"{source.replace('.', '/')}.py"
+    for name, content in {**plan.imports, main: plan.source}.items():
+        relative = Path(name)  # from a manifest, which anybody may have written
+        if relative.is_absolute() or ".." in relative.parts or not name.isprintable():
+            continue
+        path = run / COPY_FOLDER / relative
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_output(path, content, seal_for)
+
+
+def describe_expected_input(plan: OpenerPlan) -> str:
+    """Return the note of `export` and `serve`, which do not run the function."""
+    return (
+        f"the model expects the result of {plan.name}, which has read its training files; apply "
+        "the same steps to its inputs, because that function is not part of the model"
+    )

@@ -1,0 +1,72 @@
+"""Presents the DataFrames of the user's function as one table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from pathlib import Path
+
+import pyarrow as arrow
+
+from mpidl.data.opener.file import require_results
+from mpidl.data.schema.ranges import overlaps
+from mpidl.data.tables.stored import StoredTable
+from mpidl.errors import DataError
+
+
+class SpooledTable(StoredTable):
+    """The concatenated results for some files, with the widest type of each column.
+
+    Raises:
+        DataError: A column has incompatible types, such as numbers and strings.
+    """
+
+    def __init__(self, paths: Sequence[Path]) -> None:
+        self.paths = paths
+        self._loaders: list[Callable[[], arrow.Table]] = []
+        rows = []
+        lengths = []
+        schema = arrow.schema([])
+        for path in paths:
+            results = require_results(path)
+            for load in results.loaders:
+                table = load()
+                try:
+                    schemas = [schema, _describe_values(table)]
+                    schema = arrow.unify_schemas(schemas, promote_options="permissive")
+                except arrow.ArrowException as error:
+                    what = f"the results of {results.origin} differ in a column's type: {error}"
+                    remedy = "convert that column with astype"
+                    raise DataError(what, file=path, option="--open", remedy=remedy) from error
+                rows.append(table.num_rows)
+            self._loaders += results.loaders
+            lengths.append(sum(rows[-len(results.loaders) :]))
+        self.schema = schema
+        self.names = tuple(schema.names)
+        self.lengths = lengths
+        self.total = sum(rows)
+        self._edges = [0, *accumulate(rows)]
+
+    def _read(self, names: Sequence[str], start: int, stop: int) -> Sequence[arrow.RecordBatch]:
+        schema = arrow.schema(map(self.schema.field, names))
+        batches = []
+        for number, low, high in list(overlaps(self._edges, start, stop)) or [(0, 0, 0)]:
+            table = self._loaders[number]().slice(low, high - low)
+            columns = [_copy_column(table[field.name], field.type) for field in schema]
+            batches.append(arrow.record_batch(columns, schema=schema))
+        return batches
+
+
+def _describe_values(table: arrow.Table) -> arrow.Schema:
+    """Return the schema without types for empty columns, which pandas takes for floats."""
+    return arrow.schema(
+        field.with_type(arrow.null()) if column.null_count == len(column) else field
+        for field, column in zip(table.schema, table.columns, strict=True)
+    )
+
+
+def _copy_column(column: arrow.ChunkedArray, kind: arrow.DataType) -> arrow.Array:
+    """Return a copy of a column, since a view would keep its whole result in memory."""
+    if column.null_count == len(column):
+        return arrow.nulls(len(column), kind)
+    return arrow.concat_arrays(column.chunks).cast(kind, safe=False)
