@@ -490,6 +490,7 @@ clients)
     hash clang 2>/dev/null || more+=(clang)
     hash javac 2>/dev/null || more+=(default-jdk-headless)
     ;;
+compilers) more=(clang g++ gfortran libopenmpi-dev) ;; # for exported C and Fortran
 account) more=(python3 python3-venv) ;;
 network) more=(iproute2) ;;
 slurm) more=(slurm-wlm munge) ;;

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -29,13 +30,15 @@ class ExportCommand(Command, frozen=True):
     Attributes:
         output: The file to write, with the suffix of its format; without a suffix, a folder for
             `from_pretrained`, with the model's PEFT adapter or else its transformers model.
-            It may also be given with --out.
+            NAME.c also writes NAME.h and the Fortran module NAME_mod.f90. It may also be given with
+            --out.
         input_dtype: Input dtype of an ONNX model (default: the dtype of the stored training data,
-            or float32 if that data is unavailable).
-        overwrite: Replace an existing file.
+            or float32 if that data is unavailable), or dtype of a C file's arrays (default:
+            float64).
+        overwrite: Replace existing files.
         names: Tensor names in a .safetensors file: "module" for the `state_dict` of a PyTorch
             module, or "mpidl" for the parameter names of checkpoints (default).
-        samples: Dataset or file on which an ONNX model is compared with the trained model
+        samples: Dataset or file on which an ONNX or C export is compared with the trained model
             (default: the data of the run, if it is available). Random inputs are always tried.
         raw_weights: Export the weights that the optimizer has produced instead of their moving
             average (`optim.ema`).
@@ -80,10 +83,10 @@ class ExportCommand(Command, frozen=True):
                 exporter.set_grid(tuple(map(int, self.grid.split(","))))
             exporter.names, exporter.samples = self.names, self.samples
         context.on_root(exporter.check, "checking the output")
-        context.on_root(
-            lambda: refuse_existing(self.output, overwrite=self.overwrite, option="file"),
-            "checking the output",
-        )
+        paths = [self.output, *exporter.companions]
+        for path in paths:
+            check = partial(refuse_existing, path, overwrite=self.overwrite, option="file")
+            context.on_root(check, "checking the output")
 
         def export() -> tuple[str, int]:
             ema = not self.raw_weights
@@ -94,7 +97,10 @@ class ExportCommand(Command, frozen=True):
                 return written, exporter.parameters or predictor.model.parameters.count
 
         written, parameters = context.on_root(export, f"writing {self.output}", tuple[str, int])
-        context.on_root(lambda: current_operation().sign(self.output), f"signing {self.output}")
+        for path in paths:
+            context.on_root(partial(current_operation().sign, path), f"signing {path}")
+        for path in exporter.companions:
+            self.audit.add_written("export.written", path)
         if context.is_root and not self.json:
             print(f"{written}, {parameters:,} parameters: {self.output}")
         return {"output": str(self.output), "parameters": parameters}

@@ -221,11 +221,19 @@ class _Network:
             dx = np.zeros_like(dx)
             np.add.at(dx.T, arrays.origin, (rows * arrays.gain).T)
         if arrays.weights is not None:
-            dz += rows @ arrays.weights.reshape(arrays.width, -1).T
+            dz += self._multiply(rows, arrays.weights.reshape(arrays.width, -1).T)
         if arrays.latest is not None:
             dz *= arrays.scale
             np.subtract.at(dx.T, arrays.latest, (dz * arrays.is_earlier).T)
         return (dx + dz).reshape(x.shape)
+
+    def _multiply(self, a: Floats, b: Floats) -> Floats:
+        """Return a @ b. Unlike BLAS, the C kernel gives a row the same bits in any batch."""
+        if not self._has_separate_samples:
+            return a @ b
+        product = np.empty((len(a), b.shape[1]))
+        self._ops.matmul(a, b, product)
+        return product
 
     def _pull_tiles(self, tiled: Tiled, x: Floats, dy: Floats) -> Floats:
         dx = np.zeros(x.shape)

@@ -52,9 +52,14 @@ class Exporter(ABC):
         self.path = path
         self.input_dtype = input_dtype
 
+    @property
+    def companions(self) -> list[Path]:
+        """The files that `write` creates in addition to `path`."""
+        return []
+
     def set_grid(self, grid: tuple[int, ...]) -> None:
         """Choose the spatial shape of the exported model's inputs."""
-        what = "exported weights have no grid size"
+        what = "this format has no grid size"
         raise ConfigError(what, option="--grid", remedy="omit it, or export to an .onnx file")
 
     def check(self) -> None:
@@ -65,6 +70,14 @@ class Exporter(ABC):
             PlatformError: A package is missing.
         """
         check_folder(self.path)
+
+    def _reject_tensor_names(self) -> None:
+        if self.names != AUTO:
+            raise ConfigError(
+                "tensor names can be chosen only for a .safetensors file",
+                option="--names",
+                remedy="omit the option",
+            )
 
     def open(self, path: Path, context: Context, *, ema: bool) -> AbstractContextManager[Predictor]:
         """Return a context manager that yields the model for `write`, on one rank."""
@@ -90,5 +103,6 @@ EXPORTERS: Registry[type[Exporter]] = Registry(
     {
         ".onnx": "mpidl.inference.export.onnx_file:Onnx",
         ".safetensors": "mpidl.inference.export.safetensors_file:Safetensors",
+        ".c": "mpidl.inference.export.c.exporter:CSource",
     },
 )

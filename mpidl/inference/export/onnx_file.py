@@ -51,12 +51,7 @@ class Onnx(Exporter):
 
     def check(self) -> None:
         super().check()
-        if self.names != AUTO:
-            raise ConfigError(
-                "tensor names can be chosen only for a .safetensors file",
-                option="--names",
-                remedy="omit the option",
-            )
+        self._reject_tensor_names()
         load_extra("onnx", ACTIVITY)
 
     def write(self, predictor: Predictor) -> str:

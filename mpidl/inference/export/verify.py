@@ -46,13 +46,12 @@ def verify_program(
     """
     probes = list_probes(task, dtypes, samples, _count_ids(model))
     run, runtime = _open_runtime(program, task)
-    is_half = model.parameters.compute_dtype.itemsize < 4 or model.runtime.precision.endswith("16")
-    tolerance = HALF_TOLERANCE if is_half else FLOAT32_TOLERANCE
+    tolerance = HALF_TOLERANCE if computes_in_16_bits(model) else FLOAT32_TOLERANCE
     if _is_random(program):
         tolerance = np.inf
         logger.warning("the model draws random numbers in evaluation: only shapes are compared")
     try:
-        mismatch = find_mismatch(partial(_run_model, Inputs(task, model)), run, probes, tolerance)
+        mismatch = find_mismatch(partial(run_network, Inputs(task, model)), run, probes, tolerance)
     except Exception as error:
         raise ConfigError(
             f"the ONNX model cannot be verified, because the model fails: {explain(error)}",
@@ -87,7 +86,12 @@ def _is_random(program: Any) -> bool:
     )
 
 
-def _run_model(inputs: Inputs, batch: Batch) -> Any:
+def computes_in_16_bits(model: Model) -> bool:
+    return model.parameters.compute_dtype.itemsize < 4 or model.runtime.precision.endswith("16")
+
+
+def run_network(inputs: Inputs, batch: Batch) -> Any:
+    """Return the normalized outputs of a model, with its skip path, for a probe."""
     arrays = dict(batch)
     for field in inputs.spec.features:
         if not (inputs.ids or field.is_integer):

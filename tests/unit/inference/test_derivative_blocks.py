@@ -9,6 +9,7 @@ import pytest
 import mpidl
 from mpidl import nn
 from mpidl.inference import derivatives
+from mpidl.inference.chain import compiled
 from mpidl.nn.layers.containers import as_layer
 from tests.support.models.layers import LAYERS
 
@@ -36,6 +37,7 @@ class Center(nn.Layer):
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
     monkeypatch.setattr(derivatives, "BLOCK_ELEMENTS", 64 * 16)
+    monkeypatch.setattr(compiled, "_extension", None)  # test_chain.py compares it with this path
 
 
 @pytest.mark.parametrize("count", [0, 1, 30, 64, 65, 150])

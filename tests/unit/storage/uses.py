@@ -79,7 +79,7 @@ COMMANDS = {
     "generate": Use("generate writer --prompt a --max-tokens 2"),
     "serve": Use(_serve_files, False),
     "quantize": Use("quantize run --out small.h5 --mode weight_only"),
-    "export": Use("export run new.onnx && export run new.safetensors", False),
+    "export": Use("export run new.onnx && export run new.safetensors && export run new.c", False),
     "seal": Use(f"seal {BEST} --for bob --out new", False),
     "unseal": Use("unseal run/checkpoints --check", False),
     "rewrap": Use("rewrap run/checkpoints --add portal --new-key", False),

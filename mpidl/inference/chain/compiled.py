@@ -1,0 +1,195 @@
+"""Runs a loaded chain of dense layers in one call of kernels/python/chain.c."""
+
+from __future__ import annotations
+
+import ctypes
+import math
+from collections.abc import Iterator
+from typing import Final, Literal, cast, overload
+
+import numpy as np
+
+from mpidl import nn
+from mpidl.backend.contract.basic import Nonlinearity
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.errors import MpidlError
+from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
+from mpidl.inference.chain.steps import (
+    AffineStep,
+    ChainStep,
+    MatmulStep,
+    NotAChainError,
+    list_steps,
+)
+from mpidl.inference.derivatives import choose_block
+from mpidl.modeling.units import UnitConverter
+from mpidl.nn.layers.containers import Composite
+from mpidl.nn.layers.skip_path import SkipPath
+from mpidl.nn.storage import WholeStorage
+from mpidl.task.regression import Regression
+from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT
+
+try:
+    from mpidl._kernels import chain as _extension
+except ImportError:  # built without Python.h
+    _extension = None
+
+# These codes repeat the enums of chain.h.
+PREDICT: Final = 0
+GRADIENT: Final = 1
+JACOBIAN: Final = 2
+_MATMUL, _ACTIVATION, _RAMP, _AFFINE = range(4)
+_RESULTS = "values", "softmax", "sigmoid"
+_KERNELS = "gemm", "act_forward", "act_backward", "relu_backward", "ramp_forward", "ramp_backward"
+CACHED_ROWS = 96  # a block whose activations stay in the cache
+NARROW = 128  # wider layers need larger blocks, which share the cost of packing the weights
+MAX_ROWS = 768
+ChainResult = np.ndarray | dict[str, np.ndarray]
+
+
+class CompiledChain:
+    """Predicts and differentiates with the bits of the general path, but without its overhead.
+
+    It reads the weights in place. Each call also compares the attributes of the model and its
+    layers with those that it has described, and describes the model again if any was replaced.
+    The caller must hold the model's lock.
+    """
+
+    def __init__(self, units: UnitConverter, through: nn.Forward | None) -> None:
+        self._units = units
+        self._ops = cast(NumpyOps, units.ops)
+        is_plain = through is units.model or type(through) is SkipPath
+        self._plan = _make_plan(units) if is_plain else None
+
+    def __reduce__(self) -> tuple[type, tuple[UnitConverter, None]]:
+        """Give a copy no plan, which would point into the original's memory."""
+        return CompiledChain, (self._units, None)
+
+    @overload
+    def run(self, work: Literal[0], x: object) -> np.ndarray | None: ...
+
+    @overload
+    def run(self, work: int, x: object, dy: object = 1.0) -> ChainResult | None: ...
+
+    def run(self, work: int, x: object, dy: object = 1.0) -> ChainResult | None:
+        """Return the result of PREDICT, GRADIENT or JACOBIAN, or None for the general path.
+
+        That path handles other models, other arguments than float arrays of the right shapes, and
+        values that are not finite, with all their errors and warnings.
+        """
+        if self._plan is None:
+            return None
+        self._ops._configure()
+        result: ChainResult | None = _extension.run(self._plan, work, x, dy)
+        if result is NotImplemented:  # the model has changed
+            self._plan = _make_plan(self._units)
+            return self.run(work, x, dy)
+        return result
+
+
+def _make_plan(units: UnitConverter) -> object | None:
+    """Return the argument of the C function, or None if it cannot run the model."""
+    if _extension is None or not _has_plain_passes(units):
+        return None
+    try:
+        check_chain_task(units)
+        steps = list_steps(units.model, folds=False)
+        encoded = tuple(map(_encode_step, steps))
+    except (NotAChainError, MpidlError, KeyError):  # the general path reports an invalid change
+        return None
+    chain = describe_chain(units, steps)
+    if chain.features != math.prod(units.model.input_shape):
+        return None
+    empty = np.empty((0, *units.model.output_shape), chain.dtype)
+    plan: object = _extension.prepare(
+        chain.list_arrays() | _list_settings(units, chain),
+        encoded,
+        tuple((field.name, tuple(field.shape)) for field in units.spec.features),
+        units.from_outputs(empty).shape[1:],
+        tuple(_list_guards(units.model)),
+    )
+    return plan
+
+
+def _has_plain_passes(units: UnitConverter) -> bool:
+    """Return whether the general path runs only mpidl's own code, on the C kernels."""
+    model = units.model
+    parameters = model.parameters
+    if type(model) is not nn.Model or type(model.ops) is not NumpyOps or model.ops is not units.ops:
+        return False
+    if not (model._has_plain_cpu_passes and model.input_gradient) or units.spec.has_constants:
+        return False
+    if not (isinstance(model.layers, list) and parameters.values.flags.c_contiguous):
+        return False
+    if (
+        type(parameters.storage) is not WholeStorage
+        or parameters.values.dtype != units._inputs.dtype
+    ):
+        return False
+    if not isinstance(units.task, Regression) and units.task.probability_dtype != parameters.dtype:
+        return False
+    for layer in model.walk():
+        is_bound = getattr(layer, "ops", None) is model.ops and layer.parameters is parameters
+        if not (is_bound and layer.needs_input_gradient):
+            return False
+    return not any(map(_is_patched, [model, *model.walk()]))
+
+
+def _is_patched(part: nn.Model | nn.Layer) -> bool:
+    """Return whether a user has replaced a method of an object, or `forward` of its class."""
+    kind = type(part)
+    # A layer that was converted from PyTorch has its own `declare`, which no pass calls.
+    if any(callable(getattr(kind, name, None)) for name in vars(part).keys() - {"declare"}):
+        return True
+    module = getattr(kind.forward, "__globals__", {}).get("__name__", "")
+    return not module.startswith("mpidl.")
+
+
+def _list_guards(model: nn.Model) -> Iterator[tuple[object, object]]:
+    """Yield each list and dict that determines the model, with its current values.
+
+    A tuple (object, name) stands for one attribute.
+    """
+    yield model.layers, tuple(model.layers)
+    parts: list[nn.Model | nn.Layer] = [model, *model.walk()]
+    for part in parts:
+        yield vars(part), tuple(vars(part).values())
+        yield (part, "__class__"), type(part)
+        if isinstance(part, Composite) and isinstance(part.parts, list):
+            yield part.parts, tuple(part.parts)
+    for kind in set(map(type, parts)):
+        yield (kind, "forward"), kind.forward
+    for name in ("storage", "state"):
+        yield (model.parameters, name), getattr(model.parameters, name)
+
+
+def _list_settings(units: UnitConverter, chain: DenseChain) -> dict[str, float | None]:
+    """Return the numbers of the struct `chain`, including the addresses of its kernels."""
+    ops = cast(NumpyOps, units.ops)
+    library = cast(ctypes.CDLL, ops._library)
+    symbols = {name: f"mpidl_{name}_f{8 * chain.dtype.itemsize}" for name in _KERNELS}
+    symbols["gemm_double"] = "mpidl_gemm_f64"
+    is_serial = ops._settings is not None and ops._settings[0] == 1
+    is_cached = is_serial and max(chain.widths) <= NARROW
+    return {
+        **{name: ctypes.cast(library[s], ctypes.c_void_p).value for name, s in symbols.items()},
+        "bytes": chain.dtype.itemsize,
+        "features": chain.features,
+        "points": chain.points,
+        "block_rows": CACHED_ROWS if is_cached else min(choose_block(units) or 1, MAX_ROWS),
+        "is_table": chain.is_table,
+        "joins_fields": units._scale is not None,
+        "result": _RESULTS.index(chain.result),
+        "limit": SMOOTH_LIMIT if chain.is_limited else 0,
+        "ramp_end": RAMP_HEIGHT / 2,
+    }
+
+
+def _encode_step(step: ChainStep) -> tuple[object, ...]:
+    """Return the members of the struct `step`: kind, weight, bias, code, low, high and leak."""
+    if isinstance(step, MatmulStep):
+        return _MATMUL, step.weight, step.bias, bool(step.has_relu)
+    if isinstance(step, AffineStep):
+        return _AFFINE, step.factor, step.shift
+    kind = _ACTIVATION if step == Nonlinearity(step.name) else _RAMP
+    return kind, None, None, *step.arguments

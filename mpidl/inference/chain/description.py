@@ -1,0 +1,230 @@
+"""Describes a chain of dense layers, with everything around it, as flat arrays.
+
+A sample's *inputs* are its stored fields, flattened and joined. They are imputed, filled forward,
+put on a logarithmic scale, and encoded as the *features* that the first layer gets.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from mpidl.data.schema.field import is_cut
+from mpidl.inference.chain.steps import ChainStep, Floats, MatmulStep, NotAChainError
+from mpidl.modeling.inputs import Scale
+from mpidl.modeling.units import UnitConverter
+from mpidl.nn.layers.skip_path import SkipArrays
+from mpidl.task import FieldSpec, Task
+from mpidl.task.classification import Classification, Multilabel
+from mpidl.task.regression import Regression
+
+Positions = NDArray[np.int64]
+
+
+class ChainInputs(NamedTuple):
+    """The encoding of the inputs. An array is None if the model does not need it.
+
+    The features are the scaled inputs, then the missing-value flags, then the ramps.
+
+    Attributes:
+        scaled: The input of each scaled feature.
+        center: (inputs,) subtracted first.
+        factor: (inputs,) the reciprocal of `std`, or the scale of a table's column.
+        fill: (inputs,) the replacement of NaN; NaN for an input that cannot be missing.
+        earlier: (inputs,) for `data.forward_fill`, the same variable one step earlier, or -1.
+        input_threshold: (inputs,) of the logarithmic scale; 0 for a linear input.
+        flagged: The input of each flag.
+        ramp_input: The input of each ramp; see `TableEncoding`.
+    """
+
+    scaled: Positions
+    center: Floats
+    factor: Floats
+    std: Floats | None = None
+    fill: Floats | None = None
+    earlier: Positions | None = None
+    input_threshold: Floats | None = None
+    flagged: Positions | None = None
+    ramp_input: Positions | None = None
+    ramp_middle: Floats | None = None
+    ramp_slope: Floats | None = None
+
+
+class ChainOutputs(NamedTuple):
+    """For each output of the last layer: its position in the result, and a regression's scales."""
+
+    position: Positions
+    output_mean: Floats | None = None
+    output_std: Floats | None = None
+    output_threshold: Floats | None = None
+    output_sign: Floats | None = None
+
+
+@dataclass(frozen=True)
+class DenseChain:
+    """A whole model, from raw inputs to predictions.
+
+    Attributes:
+        dtype: The type in which the layers compute.
+        is_table: Whether a `TableEncoding` computes the features, in float64.
+        is_limited: Whether the scaled features saturate.
+        result: The function of the last layer's outputs.
+        skip: The skip path, which applies to each of `points` equal parts of the features.
+    """
+
+    dtype: np.dtype[np.floating]
+    inputs: ChainInputs
+    features: int
+    is_table: bool
+    is_limited: bool
+    skip: SkipArrays | None
+    steps: Sequence[ChainStep]
+    outputs: ChainOutputs
+    result: Literal["values", "softmax", "sigmoid"]
+
+    @property
+    def points(self) -> int:
+        return self.features // self.skip.width if self.skip else 1
+
+    @property
+    def widths(self) -> list[int]:
+        """The number of values before each step, and after the last."""
+        widths = [self.features]
+        for step in self.steps:
+            widths.append(step.weight.shape[1] if isinstance(step, MatmulStep) else widths[-1])
+        return widths
+
+    def list_arrays(self) -> dict[str, NDArray[np.number]]:
+        """Return int64 or float64 copies of the arrays around the layers, by their names in C."""
+        arrays = self.inputs._asdict() | self.outputs._asdict()
+        if self.skip:
+            arrays |= {f"skip_{name}": array for name, array in self.skip._asdict().items()}
+        return {
+            name: array.astype(np.int64 if array.dtype.kind == "i" else np.float64)
+            for name, array in arrays.items()
+            if array is not None
+        }
+
+
+_RESULTS: dict[type[Task], Literal["values", "softmax", "sigmoid"]] = {
+    Regression: "values",
+    Classification: "softmax",
+    Multilabel: "sigmoid",
+}
+
+
+def check_chain_task(units: UnitConverter) -> None:
+    """Raise `NotAChainError` unless the model maps real inputs to one result for each sample."""
+    spec = units.spec
+    if type(units.task) not in _RESULTS:
+        raise NotAChainError(f"its task is {spec.task!r}")
+    if spec.tiles:
+        raise NotAChainError("it works in tiles")
+    if units.model.takes_ids or any(field.is_integer for field in spec.features):
+        raise NotAChainError("it takes integer ids")
+
+
+def describe_chain(units: UnitConverter, steps: Sequence[ChainStep]) -> DenseChain:
+    """Describe a model that has passed `check_chain_task`, given the result of `list_steps`."""
+    task = units.task
+    fitted = task.spec.fitted
+    return DenseChain(
+        dtype=units.model.parameters.dtype,
+        inputs=_describe_inputs(units),
+        features=math.prod(task.input_shape),
+        is_table=fitted.table is not None,
+        is_limited=fitted.table is not None and fitted.table.is_limited,
+        skip=fitted.skip.unpack() if fitted.skip else None,
+        steps=steps,
+        outputs=_describe_outputs(task, math.prod(units.model.output_shape)),
+        result=_RESULTS[type(task)],
+    )
+
+
+def number_values(fields: Sequence[FieldSpec]) -> list[Positions]:
+    """Return one sample of each field, whose values are their positions among all fields."""
+    samples = []
+    start = 0
+    for field in fields:
+        samples.append(start + np.arange(math.prod(field.shape)).reshape(1, *field.shape))
+        start += samples[-1].size
+    return samples
+
+
+def _describe_inputs(units: UnitConverter) -> ChainInputs:
+    spec = units.spec
+    samples = number_values(spec.features)
+    count = sum(sample.size for sample in samples)
+    if table := spec.fitted.table:
+        center, factor, flagged = table.column_arrays
+        inputs = ChainInputs(np.arange(count), center, factor)
+        if table.flagged:
+            inputs = inputs._replace(flagged=flagged)
+        if table.ramps:
+            columns, middles, slopes = table.ramp_arrays
+            inputs = inputs._replace(ramp_input=columns, ramp_middle=middles, ramp_slope=slopes)
+    else:
+        inputs = _describe_normalization(units, samples, count)
+    fill = np.full(count, np.nan, np.float32)
+    earlier = np.full(count, -1)
+    thresholds = np.zeros(count)
+    for field, sample in zip(spec.features, samples, strict=True):
+        if field.missing:
+            fill[sample] = field.fill_values
+        if field.missing and spec.fitted.fills_forward and is_cut(field):
+            earlier[sample[:, 1:]] = sample[:, :-1]
+        if field.log:
+            _set_by_channel(thresholds, field.to_model(sample), field.log.thresholds)
+    return inputs._replace(
+        fill=None if np.isnan(fill).all() else fill,
+        earlier=earlier if earlier.max() >= 0 else None,
+        input_threshold=thresholds if thresholds.any() else None,
+    )
+
+
+def _set_by_channel(by_input: Floats, positions: Positions, by_channel: ArrayLike) -> None:
+    by_input[positions.ravel()] = np.resize(by_channel, positions.size)
+
+
+def _describe_normalization(
+    units: UnitConverter, samples: Sequence[Positions], count: int
+) -> ChainInputs:
+    spec = units.spec
+    parts = [field.to_model(sample) for field, sample in zip(spec.features, samples, strict=True)]
+    points = 1 if spec.apart else math.prod(spec.shape[:-1])
+    scaled = np.concatenate([part.reshape(points, -1) for part in parts], axis=1).ravel()
+    scales = units._inputs._scales
+    if units._scale is not None:
+        parts = [scaled]
+        scales = [units._scale]
+    center = np.empty(count)
+    std = np.empty(count)
+    for part, scale in zip(parts, scales, strict=True):
+        _set_by_channel(center, part, _find_center(scale, units.model.parameters.dtype))
+        _set_by_channel(std, part, scale._numbers[1])
+    return ChainInputs(scaled, center, 1 / std, std)
+
+
+def _find_center(scale: Scale, dtype: np.dtype[np.floating]) -> ArrayLike:
+    """Return what `Scale.apply` subtracts, to the last bit."""
+    if dtype == np.float64 or scale.scales is not None:
+        return scale._numbers[0]
+    return -(scale.shift / scale.scale)
+
+
+def _describe_outputs(task: Task, count: int) -> ChainOutputs:
+    position = np.arange(count)
+    if not isinstance(task, Regression):
+        return ChainOutputs(position)
+    label, *others = task.spec.target.fields
+    if not others:
+        position = label.to_model(position.reshape(1, *label.shape)).ravel()
+    by_channel: list[ArrayLike] = [*task.scales]
+    if log := task._target_log:
+        by_channel += [log.thresholds, log.signs]
+    return ChainOutputs(position, *(np.resize(each, count).astype(float) for each in by_channel))

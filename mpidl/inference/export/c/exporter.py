@@ -1,0 +1,115 @@
+"""The exporter for the suffix .c."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from pathlib import Path
+
+import numpy as np
+
+from mpidl.errors import ConfigError
+from mpidl.files import writing
+from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
+from mpidl.inference.chain.steps import NotAChainError, list_steps
+from mpidl.inference.export.c.names import choose_prefix
+from mpidl.inference.export.c.source import C_TYPES, MAX_STACK_BYTES, plan_stack, write_sources
+from mpidl.inference.export.c.verify import verify_source
+from mpidl.inference.export.formats import AUTO, Exporter
+from mpidl.inference.predict import Predictor
+from mpidl.modeling.units import UnitConverter
+from mpidl.models.weights.module import find_module_source, refresh_module
+from mpidl.nn import Model
+from mpidl.nn.frozen import TORCH
+from mpidl.storage import choose_protection, write_output
+
+MAX_PARAMETERS = 2_000_000  # a compiler needs seconds and hundreds of MB for so many constants
+
+
+class CSource(Exporter):
+    """Exports a chain of dense layers as NAME.c, NAME.h and NAME_mod.f90."""
+
+    @property
+    def companions(self) -> list[Path]:
+        # NAME.f90 would compile to the same NAME.o as NAME.c.
+        return [self.path.with_suffix(".h"), self.path.with_name(f"{self.path.stem}_mod.f90")]
+
+    def check(self) -> None:
+        super().check()
+        self._reject_tensor_names()
+        if self.input_dtype not in (AUTO, *C_TYPES):
+            what = f"the arrays of a C file must be float32 or float64, got {self.input_dtype}"
+            raise ConfigError(what, option="--input-dtype", remedy="omit the option")
+
+    def write(self, predictor: Predictor) -> str:
+        predictor.reject_custom("export to C or ONNX")
+        if predictor.meta.quantized is not None:
+            what = "a quantized model cannot be exported to C or ONNX"
+            raise ConfigError(what, file=predictor.path, remedy="export the original run")
+        try:
+            chain = _describe(predictor)
+        except NotAChainError as error:
+            raise ConfigError(
+                f"for a C file, the model must be a small chain of dense layers, but {error}",
+                file=predictor.path,
+                remedy=f"export it to ONNX, by naming the file {self.path.with_suffix('.onnx')}",
+            ) from None
+        _check_finite(chain, predictor.path)
+        dtype = "float64" if self.input_dtype == AUTO else self.input_dtype
+        prefix = choose_prefix(self.path.stem)
+        sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest)
+        compiler = verify_source(sources.c, prefix, dtype, predictor, self.samples)
+        protection = choose_protection()
+        for path, text in zip([self.path, *self.companions], sources, strict=True):
+            with writing(path):
+                write_output(path, text.encode(), protection)
+        names = " and ".join(path.name for path in self.companions)
+        status = f"verified with {compiler}" if compiler else "not verified"
+        return f"{prefix}_predict and {prefix}_jacobian, declared in {names}, {status}"
+
+
+def _describe(predictor: Predictor) -> DenseChain:
+    model = predictor.model
+    units = UnitConverter(predictor.task, model)
+    check_chain_task(units)
+    count = sum(
+        slot.spec.size for slot in (model.parameters.slots | model.parameters.state_slots).values()
+    )
+    if count > MAX_PARAMETERS:
+        raise NotAChainError(f"it has {count:,} parameters (limit: {MAX_PARAMETERS:,})")
+    if model.layers[0].kind == TORCH:
+        model = _convert_module(model)
+    chain = describe_chain(units, list_steps(model, folds=True))
+    if (stack := plan_stack(chain)[1]) > MAX_STACK_BYTES:
+        sizes = f"{stack / 1024:,.1f} KiB of stack (limit: {MAX_STACK_BYTES >> 10} KiB)"
+        raise NotAChainError(f"its inputs and layers need {sizes}")
+    return chain
+
+
+def _convert_module(model: Model) -> Model:
+    """Return a PyTorch module as mpidl's layers, in its own dtype."""
+    from mpidl.nn.torch.convert.check import check_agreement
+    from mpidl.nn.torch.convert.conversion import Conversion, make_model
+
+    if (source := find_module_source(model)) is None:
+        raise NotAChainError("it mixes a PyTorch module with other layers")
+    module = refresh_module(model)
+    title = type(module).__name__
+    shape = model.input_shape
+    # Tracing needs trainable float32 parameters. The weights come from the module itself.
+    traced = deepcopy(module).float().requires_grad_()
+    try:
+        conversion = Conversion(
+            traced, shape, title, synchronized=False, arguments=source.arguments
+        )
+        check_agreement(conversion, traced, shape, title)
+        return make_model(conversion.make(), module, shape, model.ops, dtype=model.parameters.dtype)
+    except ConfigError as error:
+        raise NotAChainError(f"its module does not convert: {error.what}") from None
+
+
+def _check_finite(chain: DenseChain, path: Path) -> None:
+    arrays = [array for name, array in chain.list_arrays().items() if name != "fill"]
+    arrays += [part for step in chain.steps for part in step if isinstance(part, np.ndarray)]
+    if not all(np.isfinite(array).all() for array in arrays):
+        what = "the model's weights and scales must be finite, but some are NaN or infinite"
+        raise ConfigError(what, file=path, remedy="export an earlier checkpoint, or train again")

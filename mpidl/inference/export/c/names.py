@@ -1,0 +1,102 @@
+"""Turns users' names into identifiers and comments that are valid in C and Fortran."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import unicodedata
+import zlib
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from mpidl.inference.chain.description import DenseChain, number_values
+from mpidl.task import InputSpec
+from mpidl.task.columns import name_elements
+
+MAX_PREFIX = 30
+MAX_IDENTIFIER = 63  # in Fortran
+
+
+class NamedIndex(NamedTuple):
+    """The constant for the index of an input or output, and the comment that describes it."""
+
+    identifier: str
+    comment: str
+
+
+def _to_ascii_words(text: str) -> str:
+    letters = (c for c in unicodedata.normalize("NFKD", text) if not unicodedata.combining(c))
+    return "_".join(re.findall(r"[A-Za-z0-9]+", "".join(letters)))
+
+
+def choose_prefix(stem: str) -> str:
+    """Return the start of all global names. A checksum stands for letters that it must omit."""
+    prefix = _to_ascii_words(stem)
+    if not prefix[:1].isalpha():
+        prefix = f"net_{prefix}".rstrip("_")
+    if len(prefix) > MAX_PREFIX or not stem.isascii():
+        checksum = zlib.crc32(stem.encode(errors="surrogateescape"))
+        prefix = f"{prefix[: MAX_PREFIX - 9].rstrip('_')}_{checksum:08x}"
+    return prefix
+
+
+def quote_for_comment(text: str) -> str:
+    """Return a JSON string that cannot end a line, begin or end a comment, or form a trigraph."""
+    quoted = json.dumps(text, ensure_ascii=False)
+    quoted = "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in quoted)
+    return re.sub(r"(?<=/)\*|\*(?=/)|(?<=\?)\?", lambda match: f"\\u{ord(match[0]):04x}", quoted)
+
+
+def name_input_indices(prefix: str, spec: InputSpec, chain: DenseChain) -> list[NamedIndex]:
+    elements = name_elements(spec, spec.features)
+    notes = [""] * len(elements)
+    if chain.inputs.fill is not None:
+        notes = ["" if np.isnan(fill) else ", NaN if missing" for fill in chain.inputs.fill]
+    return _name_indices(f"{prefix}_IN", elements, notes)
+
+
+def name_output_indices(prefix: str, spec: InputSpec, chain: DenseChain) -> list[NamedIndex]:
+    target = spec.target
+    count = len(chain.outputs.position)
+    if chain.result == "softmax":
+        classes = [*(target.class_names or ())]
+        classes += map(str, range(len(classes), count))
+        elements = [(f"{target.names}={name}", "") for name in classes[:count]]
+    else:
+        elements = name_elements(spec, target.fields)
+    if chain.result == "values" and len(target.fields) > 1:
+        elements = [elements[index] for index in _order_joined_targets(spec)]
+    note = "" if chain.result == "values" else ", a probability"
+    return _name_indices(f"{prefix}_OUT", elements, [note] * count)
+
+
+def _order_joined_targets(spec: InputSpec) -> list[int]:
+    """Return the stored position of each output, as targets are joined along their channels."""
+    fields = spec.target.fields
+    parts = [f.to_model(sample) for f, sample in zip(fields, number_values(fields), strict=True)]
+    points = math.prod(spec.target.shape[:-1])
+    return list(np.concatenate([part.reshape(points, -1) for part in parts], axis=1).flat)
+
+
+def _name_indices(
+    prefix: str, elements: Sequence[tuple[str, str]], notes: Sequence[str]
+) -> list[NamedIndex]:
+    """Name each index. All names that would clash get their index, so none is taken for another."""
+    room = MAX_IDENTIFIER - len(f"_AT_{len(elements)}")
+    plain = [f"{prefix}_{_to_ascii_words(name)}"[:room].rstrip("_").upper() for name, _ in elements]
+    counts = Counter(plain)
+    indices = []
+    for index, ((name, units), note) in enumerate(zip(elements, notes, strict=True)):
+        identifier = plain[index]
+        is_unclear = counts[identifier] > 1 or identifier == prefix.upper()
+        if is_unclear or re.search(r"_AT_\d+$", identifier):
+            identifier += f"_AT_{index}"
+        comment = quote_for_comment(name)
+        if units:
+            comment += f" in {quote_for_comment(units)}"
+        indices.append(NamedIndex(identifier, comment + note))
+    return indices

@@ -1,0 +1,188 @@
+"""Compiles an exported C file, and compares it with the model.
+
+The model may be encrypted, so its source, object file and program exist only in pipes and in
+anonymous memory.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+from mpidl.errors import ConfigError
+from mpidl.files.memory import create_memory_file
+from mpidl.inference.chain.steps import Floats
+from mpidl.inference.export.probes import list_probes, read_real_samples
+from mpidl.inference.export.verify import HALF_TOLERANCE, computes_in_16_bits, run_network
+from mpidl.inference.predict import Predictor
+from mpidl.log import logger
+from mpidl.nn.verify.compare import FLOAT32_TOLERANCE, Batch
+from mpidl.task import Task
+from mpidl.task.regression import Regression
+from mpidl.task.transforms import find_imputed
+
+FLOAT64_TOLERANCE = 1e-9
+LOG_ROUNDING = 3e-14  # relative; a few last bits of a logarithm that spans 30 decades
+TIMEOUT_SECONDS = 600
+MAIN = """
+#include <stdio.h>
+int main(void) {
+    static number x[(ROWS + 1) * INPUTS], y[(ROWS + 1) * OUTPUTS];
+    for (size_t n; (n = fread(x, INPUTS * sizeof *x, ROWS + 1, stdin)) > 0;) {
+        %s_predict((int)n, x, y);
+        fwrite(y, OUTPUTS * sizeof *y, n, stdout);
+    }
+    return 0;
+}
+"""
+FAILURES = OSError, subprocess.SubprocessError
+REMEDY = "set CC to another compiler, or export the model to ONNX"
+
+
+def verify_source(
+    source: str, prefix: str, dtype: str, predictor: Predictor, samples: Path | None
+) -> str:
+    """Return the compiler with which the file was verified; warn and return "" if there is none.
+
+    Raises:
+        ConfigError: The file does not compile, or its results differ.
+    """
+    compiler = _find_compiler()
+    if not compiler:
+        unused = ", and --samples has no effect" if samples else ""
+        logger.warning(
+            f"the C file is not verified{unused}: no C compiler works on this machine\n"
+            "  what to do: set CC to GCC or Clang (module load gcc), and export with --overwrite"
+        )
+        return ""
+    dtypes = {field.name: dtype for field in predictor.spec.features}
+    probes = list_probes(predictor.task, dtypes, read_real_samples(predictor, samples))
+    try:
+        with _build(compiler, source + MAIN % prefix) as program:
+            results = [_run_program(program, _join_fields(batch)) for _, batch in probes]
+    except FAILURES as error:
+        # The compiler's messages would quote the source.
+        what = f"{compiler[0]} cannot build or run the C file: {error}"
+        raise ConfigError(what, where="export", remedy=REMEDY) from None
+    for (title, batch), result in zip(probes, results, strict=True):
+        if not _agrees(np.frombuffer(result, dtype), predictor, batch):
+            what = f"the C file differs from the model on {title}"
+            raise ConfigError(what, where="export", remedy=REMEDY)
+    return shlex.join(compiler)
+
+
+def _find_compiler() -> list[str]:
+    """Return the first of CC, cc, gcc and clang whose programs run here."""
+    for name in (os.environ.get("CC", ""), "cc", "gcc", "clang"):
+        command = name.split()
+        if not (command and shutil.which(command[0])):
+            continue
+        try:
+            with _build(command, "#include <math.h>\nint main(void) { return 0; }\n") as program:
+                _run_program(program, b"")
+        except FAILURES:
+            continue
+        return command
+    return []
+
+
+def _path_of(descriptor: int) -> str:
+    return f"/proc/self/fd/{descriptor}"
+
+
+@contextmanager
+def _build(compiler: Sequence[str], source: str) -> Iterator[int]:
+    """Yield the descriptor of the program for some source code."""
+    with (
+        open(create_memory_file("object"), "rb") as compiled,
+        open(create_memory_file("program"), "rb") as program,
+        TemporaryDirectory() as folder,  # for whatever else a compiler writes
+    ):
+        descriptors = compiled.fileno(), program.fileno()
+        first, second = map(_path_of, descriptors)
+        executable = os.path.abspath(shutil.which(compiler[0]) or "")  # noqa: PTH100 (keeps links)
+        compiling = ["-std=c99", "-pipe", "-c", "-x", "c", "-", "-o", first]
+        for arguments, text in ((compiling, source), ([first, "-o", second, "-lm"], "")):
+            subprocess.run(
+                [executable, *compiler[1:], *arguments],
+                input=text.encode(),
+                capture_output=True,
+                check=True,
+                cwd=folder,
+                env=os.environ | {"TMPDIR": folder, "CCACHE_DISABLE": "1"},
+                pass_fds=descriptors,
+                timeout=TIMEOUT_SECONDS,
+            )
+        yield program.fileno()
+
+
+def _run_program(program: int, inputs: bytes) -> bytes:
+    return subprocess.check_output(
+        [_path_of(program)], input=inputs, pass_fds=[program], timeout=TIMEOUT_SECONDS
+    )
+
+
+def _join_fields(batch: Batch) -> bytes:
+    return np.hstack([array.reshape(len(array), -1) for array in batch.values()]).tobytes()
+
+
+@np.errstate(all="ignore")  # probes far from the data may overflow
+def _agrees(actual: Floats, predictor: Predictor, batch: Batch) -> bool:
+    """Return whether predictions stem from network outputs that are within the tolerance.
+
+    In the data's units, an offset would hide errors, and a logarithmic scale would magnify them.
+    """
+    task = predictor.task
+    tolerance = FLOAT64_TOLERANCE if task.dtype == np.float64 else FLOAT32_TOLERANCE
+    if computes_in_16_bits(predictor.model):
+        tolerance = HALF_TOLERANCE
+    outputs = np.array(run_network(predictor.inputs, batch), np.float64)
+    outputs = outputs.reshape(len(outputs), -1)
+    if actual.size != outputs.size:
+        return False
+    margin = tolerance * np.abs(outputs[np.isfinite(outputs)]).max(initial=1)
+    margin += _measure_log_rounding(predictor, batch)
+    low, high = (bound.ravel().astype(actual.dtype) for bound in _bound(task, outputs, margin))
+    rounding = 4 * np.spacing(np.maximum(abs(low), abs(high)))
+    is_close = (low - rounding <= actual) & (actual <= high + rounding)
+    return bool(is_close[np.isfinite(rounding)].all())
+
+
+def _measure_log_rounding(predictor: Predictor, batch: Batch) -> float:
+    """Return how far the outputs move with the last bits of the inputs' logarithms.
+
+    NumPy and libm may differ in these bits, and a narrow ramp magnifies that.
+    """
+    if not (predictor.spec.fitted.table and predictor.spec.column_log):
+        return 0.0
+    outputs = []
+    for change in (-LOG_ROUNDING, LOG_ROUNDING):
+        moved = dict(batch)
+        for field in predictor.spec.features:
+            if field.log:
+                x = batch[field.name].astype(np.float64)
+                is_moved = field.log.is_log & ~find_imputed(x, field.fill_values)
+                moved[field.name] = x * (1 + change * is_moved)
+        outputs.append(np.array(run_network(predictor.inputs, moved)))
+    distance = abs(outputs[1] - outputs[0])
+    return float(distance[np.isfinite(distance)].max(initial=0))
+
+
+def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
+    """Return the smallest and the largest predictions for outputs with this error."""
+    if not isinstance(task, Regression):
+        probabilities = task.predictions(outputs)["probability"]
+        margin += float(np.finfo(probabilities.dtype).eps)
+        return [probabilities - margin, probabilities + margin]
+    outputs = outputs.reshape(-1, *task.shape)
+    bounds = [task._to_data_units(outputs + error) for error in (-margin, margin)]
+    label, *others = task.spec.target.fields
+    return bounds if others else list(map(label.from_model, bounds))
