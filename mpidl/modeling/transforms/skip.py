@@ -24,7 +24,7 @@ from mpidl.task.classification import Classification, Multilabel
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
 from mpidl.task.spec import names_category
-from mpidl.task.transforms import SkipSpec
+from mpidl.task.transforms import NO_TRANSFORMS, SkipSpec
 from mpidl.task.variables import find_past
 
 CHANGE = "task.predict_change"
@@ -170,7 +170,8 @@ def _locate_steps(task: Task) -> _Steps:
         return _join(task, [f.to_model(arrays[f.name]) for f in task.spec.features]).flat[:inputs]
 
     position = {number: index for index, number in enumerate(first_row(numbers))}
-    wanted = first_row(latest), task._metric_targets(pasts).flat[:outputs]
+    plain = task.with_transforms(NO_TRANSFORMS)  # `data.log` would change the numbers
+    wanted = first_row(latest), plain._metric_targets(pasts).flat[:outputs]
     return _Steps(*(np.array([position[number] for number in row]) for row in wanted))
 
 

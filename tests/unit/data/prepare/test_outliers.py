@@ -107,3 +107,47 @@ def test_init_and_training_name_the_field(capsys):
         capsys.readouterr()
         main(line.split())
         assert "flow has no statistics" in capsys.readouterr().err
+
+
+def draw_sound_values(kind, rng):
+    wide = 10 ** rng.uniform(-12, -3, 600)
+    ignition = 1 / (1e-3 + np.linspace(-9, 9, 600) ** 2)
+    levels = rng.normal(size=(40, 2, 9)) * [[1], [1e-9]]
+    levels[7, 1] = 1e-4
+    return {
+        "decades": wide,
+        "decades in a field": rng.lognormal(0, 4, (20, 2, 90)),
+        "decades and a divergence": np.r_[wide, 1e25],
+        "ignition": ignition,
+        "rain": rng.pareto(0.8, 600),
+        "growth": np.r_[rng.normal(size=600), 2.0 ** np.arange(30)],
+        "0 or 293": np.r_[np.zeros(60), rng.normal(293, 0.1, 540)],
+        "calm level": levels,
+        "other variable": levels,
+    }[kind]
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        ("decades", ""),
+        ("decades in a field", ""),
+        ("0 or 293", ""),
+        ("calm level", ""),
+        ("ignition", "heavy tail"),
+        ("rain", "heavy tail"),
+        ("growth", "diverged"),
+        ("decades and a divergence", "--isel sample=:600"),
+        ("other variable", "sample 7 reaches 0.0001"),
+    ],
+)
+def test_sound_values_are_not_taken_for_a_divergence(kind, expected):
+    values = draw_sound_values(kind, np.random.default_rng(0))
+    with ShardWriter("flow") as writer:
+        if values.ndim > 1:
+            units = {"u": "m/s"} if kind == "calm level" else {}
+            writer.describe(axes={"u": ("channel", "x")}, units=units)
+        writer.append(u=values)
+    text = list_warnings("flow")
+    assert expected in text and bool(text) == bool(expected) == ('data.log = ["u"]' in text)
+    assert not ("heavy tail" in text and "omit" in text)
