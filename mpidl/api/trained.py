@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from mpidl.api.inputs.arrays import FEATURES, Features, read_features
+from mpidl.api.inputs.arrays import FEATURES, Features, is_frame, read_features
 from mpidl.api.inputs.datasets import open_object
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, read_labels, typed
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
@@ -33,6 +33,7 @@ from mpidl.inference.jobs.arrays import batch_size
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
+from mpidl.modeling.by_name import gather_fields, has_named_columns
 from mpidl.modeling.history.ranges import NO_RANGES, RangeWatch
 from mpidl.modeling.units import split_complex
 from mpidl.report.stored import RANGES
@@ -164,6 +165,10 @@ class Trained:
         stored = self._table_roles()
         x, y = take_column(pair)
         integers = task.gives_tokens or self.spec.apart
+        is_table = bool(stored.known) and is_frame(x)  # which the table reader parses
+        has_one_array = isinstance(x, Mapping) and len(x) == len(self.spec.features) == 1
+        if not (is_table or has_one_array) and has_named_columns(self.spec, self.spec.features, x):
+            x = gather_fields(self.spec, self.spec.features, x)
         x = self._without_complex(x)
         features = read_features(x, stored.known, tokens=integers, stored=stored)
         remedy = 'train the model with missing="mean", or leave such samples out'

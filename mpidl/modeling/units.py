@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import cast
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -16,6 +15,7 @@ from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import DataError, ShapeError
 from mpidl.log import logger
+from mpidl.modeling.by_name import as_samples, gather_fields, has_named_columns
 from mpidl.modeling.inputs import Inputs, Scale
 from mpidl.modeling.lock import CopyableLock
 from mpidl.nn import Model
@@ -62,18 +62,6 @@ def split_complex(array: np.ndarray, field: FieldSpec) -> np.ndarray:
         )
     parts: np.ndarray = array_module(array).stack([array.real, array.imag], axis=-1)
     return parts
-
-
-def _as_array(value: object, name: str) -> np.ndarray:
-    if isinstance(value, np.ma.MaskedArray):
-        return np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
-    if is_device(value):
-        return cast(np.ndarray, value)
-    try:
-        return np.asarray(value)
-    except ValueError:
-        what = f"the samples of {name!r} must have one shape"
-        raise ShapeError(what, column=name, remedy="make one call for each size") from None
 
 
 def host_array(value: object) -> np.ndarray:
@@ -165,7 +153,9 @@ class UnitConverter:
         Raises:
             DataError: A field is missing, or does not hold real numbers.
         """
-        if type(batch) is np.ndarray or not isinstance(batch, Mapping):
+        if has_named_columns(self.spec, fields, batch):
+            batch = gather_fields(self.spec, fields, batch)
+        elif type(batch) is np.ndarray or not isinstance(batch, Mapping):
             batch = {fields[0].name: batch}
         arrays = {}
         for field in fields:
@@ -177,7 +167,7 @@ class UnitConverter:
             if field.columns and tuple(getattr(value, "columns", field.columns)) != field.columns:
                 what = f"the table must have exactly the columns {', '.join(field.columns)}"
                 raise DataError(what, column=field.name, remedy="select them in this order")
-            array = value if type(value) is np.ndarray else _as_array(value, field.name)
+            array = value if type(value) is np.ndarray else as_samples(value, field.name)
             if array.dtype.kind == "c":
                 array = split_complex(array, field)
             if array.dtype.kind not in "fiub" or not array.ndim:

@@ -148,6 +148,11 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         """Whether the model gets the stored values as integers or booleans."""
         return self.dtype not in ("", "float")
 
+    @property
+    def is_far_from_zero(self) -> bool:
+        """Whether float32 would lose the differences between its values, as with timestamps."""
+        return bool((np.abs(self.mean) > 1000 * np.array(self.std)).any())
+
     def to_log(self, values: np.ndarray) -> np.ndarray:
         """Apply `data.log`, if the field has it, to values with their channels last."""
         return self.log.apply(values) if self.log else values

@@ -168,11 +168,6 @@ class TorchGraph(OperatorGraph):
         return module.eval()
 
 
-def _is_far_from_zero(field: FieldSpec) -> bool:
-    """Return whether float32 would lose the differences between its values, as with timestamps."""
-    return bool((np.abs(field.mean) > 1000 * np.array(field.std)).any())
-
-
 def build_whole_module(model: Model, task: Task) -> torch.nn.Module:
     """Return a module from raw inputs to values or probabilities. It shares `model`'s module.
 
@@ -183,7 +178,7 @@ def build_whole_module(model: Model, task: Task) -> torch.nn.Module:
     dtypes = {}
     for field in task.spec.features:
         # The module takes any dtype, so this only selects the precision of the preprocessing.
-        real = "float64" if _is_far_from_zero(field) else "float32"
+        real = "float64" if field.is_far_from_zero else "float32"
         dtypes[field.name] = "int64" if model.takes_ids or field.is_integer else real
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
     if skip := task.spec.fitted.skip:

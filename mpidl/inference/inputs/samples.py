@@ -44,6 +44,7 @@ from mpidl.data.volumes import (
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
 from mpidl.inference.inputs.axes_up_to_0_8 import settle_axis_order
+from mpidl.inference.inputs.columns import lacks_target_columns, regroup_columns
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
@@ -80,6 +81,7 @@ class RawSamples:
         self._task = task
         self._spec = spec = task.spec
         fields = (*spec.features, *spec.target.fields)
+        source = regroup_columns(source, task)
         self.source = source = order_columns(source, {each.name: each.columns for each in fields})
         self._where = where
         self._latest = LatestSample(source.read)
@@ -595,6 +597,9 @@ def open_as_trained(
     if spec.grids and spec.grids.aligned_axes is not None:
         given["aligned_axes"] = spec.grids.aligned_axes
     source = open_as_planned(paths, given, options, has_labels=scored)
+    if scored and not given.get("label") and lacks_target_columns(source, spec):
+        given["label"] = [field.name for field in spec.target.fields]
+        source = open_as_planned(paths, given, options, has_labels=scored)
     if not spec.grids:
         source = settle_axis_order(source, spec, paths, given, options, has_labels=scored)
     with together(given.get("context"), f"opening {where}"):

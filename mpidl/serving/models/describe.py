@@ -31,13 +31,13 @@ def describe_metadata(version: Version, numbers: Sequence[str]) -> dict[str, Any
 
 
 def describe_schema(version: Version) -> dict[str, Any]:
-    """Return the model's table "columns" and output "classes", if it has them, as a dict."""
+    """Return the model's table "columns", their order, and its "classes", if it has them."""
     schema: dict[str, Any] = {}
     if version.table is not None:
         schema["columns"] = version.table.describe()
     if version.classes:
         schema["classes"] = list(version.classes)
-    return schema
+    return schema | version.column_order
 
 
 def schema_as_strings(version: Version) -> dict[str, str]:

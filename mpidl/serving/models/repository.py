@@ -21,7 +21,12 @@ from mpidl.inference.source import ModelOptions, ModelSource, locate_model
 from mpidl.log import logger
 from mpidl.pretrained.hub import MODEL
 from mpidl.pretrained.processor import Processor
-from mpidl.serving.models.table import TableInput, list_classes, open_table_input
+from mpidl.serving.models.table import (
+    TableInput,
+    describe_column_order,
+    list_classes,
+    open_table_input,
+)
 from mpidl.serving.protocol.errors import NotFound, ServingError, Unavailable, UnknownModel
 from mpidl.serving.protocol.messages import (
     Head,
@@ -96,6 +101,7 @@ class Version:
         outliers: The outlier detector, if enabled.
         table: The encoder of raw table columns; None unless the model was trained on a table.
         classes: Class names, or class numbers, in the order of the outputs.
+        column_order: The result of `describe_columns`, unless all tensors explain themselves.
         clients: Requests of each authenticated client that are not yet in the audit log.
     """
 
@@ -112,6 +118,7 @@ class Version:
     outliers: OutlierLimit | None = None
     table: TableInput | None = None
     classes: tuple[str | int, ...] = ()
+    column_order: dict[str, list[dict[str, object]]] = field(default_factory=dict)
     clients: dict[str, int] = field(default_factory=dict)
 
     @property
@@ -325,6 +332,7 @@ class Repository:
         version = Version(name, number, settings, load, about, workload, None, coder, stats)
         version.table = table if settings.max_batch_size else None
         version.classes = list_classes(spec) if spec else about.class_names
+        version.column_order = describe_column_order(spec)
         self._schedule(version)
         return version
 

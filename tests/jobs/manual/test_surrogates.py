@@ -20,14 +20,15 @@ assert network.parameters.gradients.any()
 @checks(
     "docs/reference/surrogates.md",
     load="load_model(",
+    named="by_name=True",
     unroll="reversed(passes)",
     commands="mpidl predict",
 )
 @shows("docs/reference/simulations.md", "52 Pa/K")
 @checks("docs/reference/simulations.md", save="Conv1D", slopes="slopes =")
-def test_the_page(terminal, save, slopes, load, unroll, commands):
+def test_the_page(terminal, save, slopes, load, named, unroll, commands):
     pytest.importorskip("onnx")
-    program = "\n".join(map(terminal.text, (save, slopes, load, unroll, CHECK)))
+    program = "\n".join(map(terminal.text, (save, slopes, load, named, unroll, CHECK)))
     (terminal.folder / "page.py").write_text(program)
     terminal.run("python page.py")
     assert float(re.search(r"rmse ([\d.]+)", terminal.run_pooled(commands))[1]) < 30

@@ -1,14 +1,18 @@
 """Every route to a drawn surrogate computes the same function, and the same derivatives."""
 
 import os
+from pathlib import Path
 
 import numpy as np
 import pytest
 
+import mpidl
+from mpidl.task.columns import list_columns
 from tests.support.inference.exported import call_from_c, call_from_fortran
 from tests.support.inference.surrogates import draw_surrogate, join
 from tests.support.requirements import needs_torch
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
+from tests.unit.serving.served import serve
 
 pytestmark = [needs_torch, pytest.mark.needs("compilers")]
 
@@ -42,10 +46,78 @@ def check_c_and_fortran(surrogate, compiler):
         surrogate.assert_close_jacobians(results.jacobian, jacobian)
 
 
+def check_names(surrogate):
+    spec = surrogate.task.spec
+    columns = list_columns(spec, spec.features)[::-1]
+    x = {column.name: column.select(surrogate.raw[column.field.name]) for column in columns}
+    by_name = join(surrogate.loaded(x, by_name=True))
+    np.testing.assert_array_equal(by_name.ravel(), surrogate.loaded(surrogate.raw).ravel())
+
+
+def name_output(surrogate):
+    return "value" if surrogate.task.spec.task == "regression" else "probability"
+
+
+def check_predict(surrogate):
+    """Predict for the source file, of which the training samples are a part."""
+    file = "a.csv" if Path("a.csv").exists() else "train.npz"
+    command(f"predict {surrogate.path} {file} --out predicted.npz")
+    expected = surrogate.loaded(surrogate.raw)
+    actual = np.load("predicted.npz")[name_output(surrogate)]
+    if file == "a.csv":  # the split has chosen rows
+        ratios = abs(actual - expected[:, None]) / (abs(expected[:, None]) + 1e-30)
+        actual = actual[ratios.reshape(len(expected), len(actual), -1).sum(axis=2).argmin(axis=1)]
+    surrogate.assert_close(actual, expected)
+
+
+def check_server(surrogate, context):
+    x = {name: values[:8] for name, values in surrogate.cast(surrogate.dtype).items()}
+    datatype = surrogate.dtype.replace("float", "FP")
+    inputs = []
+    for name, values in x.items():
+        data = np.where(np.isnan(values), None, values).ravel().tolist()
+        inputs.append({"name": name, "datatype": datatype, "shape": values.shape, "data": data})
+
+    async def test(served):
+        status, response = await served.call("m/infer", {"inputs": inputs})
+        assert status == 200, response
+        outputs = {output["name"]: output["data"] for output in response["outputs"]}
+        surrogate.assert_close(outputs[name_output(surrogate)], surrogate.loaded(x))
+
+    Path("models.toml").write_text(f'models.m.path = "{surrogate.path.absolute()}"')
+    serve(Path("models.toml"), context, test)
+
+
+def check_onnx(surrogate):
+    onnxruntime = pytest.importorskip("onnxruntime")
+    command(f"export {surrogate.path} net.onnx")
+    session = onnxruntime.InferenceSession("net.onnx")
+    dtypes = {each.name: "f8" if "double" in each.type else "f4" for each in session.get_inputs()}
+    x = {name: values.astype(dtypes[name]) for name, values in surrogate.raw.items()}
+    (actual,) = session.run([name_output(surrogate)], x)
+    surrogate.assert_close(actual, surrogate.loaded(x), "float32")
+
+
+def check_to_torch(surrogate):
+    import torch
+
+    module = mpidl.load(surrogate.path).to_torch()
+    for x in (surrogate.raw, surrogate.cast("f8"), surrogate.cast("f4")):
+        actual = module(*map(torch.tensor, x.values())).detach()
+        assert actual.dtype == torch.float32
+        surrogate.assert_close(actual.numpy(), surrogate.loaded(x), "float32")
+
+
 @pytest.mark.ci("0", "1", "3")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_all_routes_agree(seed):
+def test_all_routes_agree(seed, context):
     surrogate = draw_surrogate(seed, is_module=seed % 4 == 3)
     check_load_model(surrogate)
+    check_names(surrogate)
+    check_predict(surrogate)
+    check_server(surrogate, context)
+    check_onnx(surrogate)
+    if surrogate.is_module:
+        check_to_torch(surrogate)
     check_c_and_fortran(surrogate, COMPILERS[seed % len(COMPILERS)])

@@ -1,0 +1,220 @@
+"""Builds a model's inputs from named columns, and splits its outputs by name."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from typing import cast
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from mpidl.comm.transport import array_module, is_device
+from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.plan import OPEN
+from mpidl.data.schema.ranges import Indices
+from mpidl.errors import DataError, ShapeError, nearest
+from mpidl.task import FieldSpec, InputSpec, Task
+from mpidl.task.columns import ModelColumn, list_columns
+from mpidl.task.regression import Regression
+from mpidl.task.rollout import Rollout
+
+NamedValues = Mapping[str, ArrayLike]
+MAX_LISTED = 50  # names in an error
+
+
+def as_samples(value: object, name: str) -> np.ndarray:
+    """Return a host or device array. Masked values become NaN."""
+    if isinstance(value, np.ma.MaskedArray):
+        return np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
+    if is_device(value):
+        return cast(np.ndarray, value)
+    try:
+        return np.asarray(value)
+    except ValueError:
+        what = f"the samples of {name!r} must have one shape"
+        raise ShapeError(what, column=name, remedy="make one call for each size") from None
+
+
+def list_given_names(batch: object) -> list[str]:
+    """Return the names in a dict, a DataFrame or a structured array; otherwise nothing."""
+    if isinstance(batch, np.ndarray):
+        return list(batch.dtype.names or ())
+    names = batch if isinstance(batch, Mapping) else getattr(batch, "columns", ())
+    return [name for name in names if isinstance(name, str)]
+
+
+def has_named_columns(spec: InputSpec, fields: Sequence[FieldSpec], batch: object) -> bool:
+    """Return whether `batch` needs `gather_fields`, instead of holding whole fields."""
+    if isinstance(batch, Mapping) and all(field.name in batch for field in fields):
+        return False
+    names = list_given_names(batch)
+    if not names:
+        return False
+    if len(fields) == 1 and not isinstance(batch, Mapping | np.ndarray):
+        (field,) = fields
+        is_by_position = not field.columns and len(names) == math.prod(field.shape)
+        if is_by_position or tuple(names) == field.columns:
+            return False
+    columns = list_columns(spec, fields)
+    if isinstance(batch, Mapping):
+        columns = [column for column in columns if column.name != column.field.name]
+    return any(_find_source(column.name, names) for column in columns)
+
+
+def _find_source(column: str, names: Sequence[str]) -> str:
+    """Return the name that holds a column: itself, or "soil" for "soil=clay"; "" if none does."""
+    prefixes = accumulate(column.split("="), "{}={}".format)
+    return next((name for name in (column, *prefixes) if name in names), "")
+
+
+def gather_fields(spec: InputSpec, fields: Sequence[FieldSpec], batch: object) -> Arrays:
+    """Return `fields` from the columns of a dict, a DataFrame or a structured array.
+
+    The columns may have any order, and others are ignored. A category is given as strings.
+
+    Raises:
+        DataError: A column is missing, or has an unknown category.
+        ShapeError: A column has another shape than in training, or another length than the others.
+    """
+    given = cast(NamedValues, batch)
+    names = list_given_names(batch)
+    arrays = {}
+    for field in fields:
+        columns = list_columns(spec, [field])
+        if field.name in names and field.name not in field.columns:
+            columns = [ModelColumn(field.name, "", field, None)]
+        groups: dict[str, list[ModelColumn]] = {}
+        for column in columns:
+            groups.setdefault(_find_source(column.name, names), []).append(column)
+        if "" in groups:
+            lacking = groups[""][0].name
+            takes = [column.name for column in list_columns(spec, fields)][:MAX_LISTED]
+            remedy = f"give the columns {', '.join(takes)}"
+            raise DataError(f"the column {lacking!r} is missing", column=lacking, remedy=remedy)
+        parts = {}
+        for name, group in groups.items():
+            parts |= _read_column(spec, name, as_samples(given[name], name), group)
+        arrays[field.name] = _stack(columns, [parts[column.name] for column in columns])
+    return arrays
+
+
+def _read_column(
+    spec: InputSpec, name: str, values: np.ndarray, columns: Sequence[ModelColumn]
+) -> Arrays:
+    """Return the numbers of one given column, or those of each of its categories."""
+    if columns[0].name != name:
+        categories = [column.name.removeprefix(f"{name}=") for column in columns]
+        flags = _encode_categories(name, values, categories)
+        return {column.name: flags[..., n] for n, column in enumerate(columns)}
+    if values.dtype.kind not in "OSU":
+        return {name: values}
+    if len(words := (spec.plan or OPEN).column(name).words) == 2:  # for false and true
+        return {name: _encode_categories(name, values, words)[..., 1]}
+    try:
+        return {name: values.astype(np.float64)}
+    except (TypeError, ValueError):
+        remedy = "convert it, with NaN for missing values"
+        raise DataError(f"{name!r} must hold numbers", column=name, remedy=remedy) from None
+
+
+def _spell(cell: object) -> str:
+    if isinstance(cell, bytes):
+        return cell.decode(errors="replace")
+    return str(int(cell) if isinstance(cell, float) and cell.is_integer() else cell)
+
+
+def _encode_categories(name: str, values: np.ndarray, categories: Sequence[str]) -> np.ndarray:
+    """Return one-hot values on a new last axis, which are NaN for a missing value."""
+    cells = np.array(list(map(_spell, values.ravel().tolist())), str).reshape(values.shape)
+    flags = (cells[..., None] == np.array(categories)).astype(np.float32)
+    is_other = ~flags.any(axis=-1)
+    if unknown := sorted(set(cells[is_other].tolist()) - {"", "nan", "None", "<NA>"}):
+        what = (
+            f"{name!r} has the category {unknown[0][:80]!r}, which the training data did not have"
+        )
+        raise DataError(what, column=name, remedy=f"use {', '.join(categories[:MAX_LISTED])}")
+    flags[is_other] = np.nan
+    return np.asarray(flags)
+
+
+def _stack(columns: Sequence[ModelColumn], parts: Sequence[np.ndarray]) -> np.ndarray:
+    if columns[0].position is None:
+        return parts[0]
+    shape = (*(parts[0].shape[:1] or (1,)), *columns[0].shape)
+    for column, part in zip(columns, parts, strict=True):
+        if part.shape not in (shape, (*shape, 1)):
+            expected = ", ".join(map(str, ("n", *column.shape)))
+            what = f"the column {column.name!r} must have the shape ({expected}), got {part.shape}"
+            raise ShapeError(what, column=column.name, remedy="give n samples in each column")
+    stacked: np.ndarray = array_module(parts[0]).stack([p.reshape(shape) for p in parts], axis=-1)
+    return stacked
+
+
+def locate_outputs(task: Task, shape: tuple[int, ...]) -> dict[str, Indices]:
+    """Return the flat indices of each target column, variable or class, in its own shape.
+
+    Args:
+        shape: The shape of one sample in the result of `UnitConverter.from_outputs`.
+    """
+    spec = task.spec
+    numbers = np.arange(math.prod(shape)).reshape(shape)
+    if not isinstance(task, Regression | Rollout):
+        names: Sequence[str] = spec.target.class_names or ()
+        if spec.task == "multilabel":
+            names = [column.name for column in list_columns(spec, spec.target.fields)]
+        if len(names) != shape[-1]:
+            names = list(map(str, range(shape[-1])))
+        return {name: numbers[..., position] for position, name in enumerate(names)}
+    variables = task.locate_variables()
+    places = {}
+    for variable in variables:
+        part = numbers
+        if len(variables) > 1:  # they are joined along the channels
+            order = np.argsort(variable.axes)
+            if isinstance(task, Rollout):  # its predictions have the time first
+                order = np.r_[0, np.argsort(variable.axes[1:]) + 1]
+            part = variable.select(numbers[None])[0].transpose(order)
+        places |= {c.name: c.select(part) for c in list_columns(spec, [variable.field])}
+    return places
+
+
+def select_outputs_by_name(places: Mapping[str, Indices], values: np.ndarray, axes: int) -> Arrays:
+    """Split an array whose `axes` axes after the first are those of the outputs."""
+    outputs = math.prod(values.shape[1 : 1 + axes])
+    flat = values.reshape(len(values), outputs, *values.shape[1 + axes :])
+    xp = array_module(values)
+    return {name: flat.take(xp.asarray(place), axis=1) for name, place in places.items()}
+
+
+def join_output_weights(
+    places: Mapping[str, Indices], dy: Arrays, shape: tuple[int, ...]
+) -> np.ndarray:
+    """Return an array of `shape` with the values of some named outputs, and 0 for the others."""
+    joined = np.zeros((shape[0], math.prod(shape[1:])))
+    for name, values in dy.items():
+        if name not in places:
+            what = f"dy names {name!r}, which is no output of the model"
+            raise DataError(what, option="dy", remedy=nearest(str(name), places))
+        expected = (shape[0], *places[name].shape)
+        try:
+            joined[:, places[name]] = np.broadcast_to(values, expected)
+        except ValueError:
+            what = f"dy[{name!r}] must have the shape {expected}, but has {values.shape}"
+            raise ShapeError(what, option="dy", remedy="reshape it") from None
+    return joined.reshape(shape)
+
+
+def split_inputs(spec: InputSpec, derivatives: Arrays) -> Arrays:
+    """Return the derivatives by each input column, given those by each field."""
+    columns = list_columns(spec, spec.features)
+    return {column.name: column.select(derivatives[column.field.name]) for column in columns}
+
+
+def arrange_like(batch: object, derivatives: Arrays) -> Arrays | np.ndarray:
+    """Return derivatives by column as they are, or for a DataFrame as an array with its columns."""
+    if isinstance(batch, Mapping) or not hasattr(batch, "columns"):
+        return derivatives
+    zeros = np.zeros_like(next(iter(derivatives.values())))
+    return np.stack([derivatives.get(name, zeros) for name in batch.columns], axis=-1)
