@@ -21,8 +21,8 @@ EXPLICIT_RANKS := $(if $(filter file,$(origin RANKS)),,$(RANKS))
 SAMPLE := data/fashion-mnist
 
 .PHONY: help setup setup-run setup-torch setup-tests setup-peers data shards train train-config \
-        test test-all test-gpu test-wheels test-faults coverage soak fuzz lint style types docs \
-        bench bench-gpu kernel-report lock mpi-env clean distclean
+        test test-core test-all test-gpu test-wheels test-faults coverage soak fuzz lint style \
+        types docs bench bench-gpu kernel-report lock mpi-env clean distclean
 
 MAIN_TARGETS := train|test|setup-torch|docs|bench
 list_targets = grep -hE '^[a-z-]+:.*\#\# ' $(MAKEFILE_LIST) | $(1) | \
@@ -83,7 +83,11 @@ train-config: $(call if_config_reads,fashion-mnist,shards) \
 # The tests must not see ARGS, since some of them call make. Only the workers run assertions.
 PYTEST := env -u ARGS -u MAKEFLAGS $(PY) -m pytest -q --install --workers=3 --assert=plain \
           $(if $(SEED),--random-order-bucket=global --random-order-seed=$(SEED))
-test: setup-tests ## the core of the tests; ARGS="-m ci" or other arguments of pytest select others
+test: ## test the main path, without PyTorch or SLURM (tests/suite/short.py)
+	@scripts/setup.sh short-tests
+	@$(PYTEST) --short $(ARGS)
+
+test-core: setup-tests ## the whole core; ARGS="-m ci" or other arguments of pytest select others
 	@$(PYTEST) $(ARGS)
 
 SLICES ?= $(shell seq 0 19)

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Makes .venv ready: system packages, locked Python packages, mpidl itself, parallel h5py.
-# `setup.sh run` installs only what a first training needs, and `setup.sh tests` what `make test`
-# needs. System packages are optional: root installs them, and other accounts only with USE_SUDO=1.
+# `setup.sh run` installs only what a first training needs, `setup.sh short-tests` what `make test`
+# needs, and `setup.sh tests` also PyTorch and SLURM, for `make test-core`.
+# System packages are optional: root installs them, and other accounts only with USE_SUDO=1.
 # Idempotent: each stage leaves a stamp of its inputs, and a second run compares them.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -533,9 +534,9 @@ wait "$system"
 this_package "$kernels"
 install_clone_finder
 [ "${1:-}" = run ] && exit
-if [ "${1:-}" = tests ]; then # keeps the prebuilt h5py
+if [[ ${1:-} = tests || ${1:-} = short-tests ]]; then # keeps the prebuilt h5py
     locked_packages "$LOCK" packages
-    optional_packages "$TORCH"
+    [ "$1" != tests ] || optional_packages "$TORCH"
     exit
 fi
 { [ "${1:-}" = h5py ] || locked_packages "$LOCK" packages; } & others=$!

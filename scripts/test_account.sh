@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs `make train` and a sample of `make test` as a new user of a login node would: without
+# Runs `make train`, `make test` and a part of the core as a new user of a login node would: without
 # root, dpkg, sudo, a compiler or PyTorch, with an empty HOME, and in a path with a space. The
 # site's scheduler is a mock that must never be called. Root runs this as the account `nobody`.
-# ONLY=tests runs all of `make test`.
+# ONLY=tests runs the whole core.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 SAMPLE=$(echo tests/{suite,unit/{test_*.py,cluster,doctor,files,scripts},jobs/manual,static})
@@ -43,6 +43,7 @@ run make train 2>&1 | tee "$work/train.log"
 for expected in "scikit-learn's" "NumPy kernels" "2 rank" "done after.*accuracy (9[5-9]|100)"; do
     grep -qE "$expected" "$work/train.log" || fail "make train did not print: $expected"
 done
+run make test
 run make setup
-run make test ARGS="-m core ${ONLY:-$SAMPLE}"
+run make test-core ARGS="-m core ${ONLY:-$SAMPLE}"
 [ ! -e "$work/submitted" ] || fail "a test called the site's scheduler: $(cat "$work/submitted")"

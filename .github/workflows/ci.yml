@@ -45,7 +45,7 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the history selects the slow tests, and holds the last release
+          fetch-depth: 0 # the history shows the edited tests, and holds the last release
       # For the CPU build of the oldest PyTorch. Without it, pip installs the CUDA build.
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -59,5 +59,5 @@ jobs:
       - if: github.event_name == 'schedule' # each job of the matrix takes one slice
         run: |
           make setup-peers
-          make test ARGS="--strict-skips --all --slice=${{ matrix.slice }}"
+          make test-core ARGS="--strict-skips --all --slice=${{ matrix.slice }}"
           [ ${{ matrix.slice }} != 0 ] || make types TYPES_FOR=3.12

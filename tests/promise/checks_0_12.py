@@ -64,7 +64,8 @@ def select_again(run):
 
 
 def continue_loops(run, suffix, ranks):
-    return run(" ".join([LOOPS, *(name + suffix for name in sorted(os.listdir("loops")))]), ranks)
+    names = sorted(path.name + suffix for path in Path("loops").iterdir())
+    return run(" ".join([LOOPS, *names]), ranks)
 
 
 def restart_script(run):

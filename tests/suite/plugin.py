@@ -21,6 +21,7 @@ from tests.suite import sampling, tiers
 from tests.suite.batches import BatchQueue, make_batches
 from tests.suite.launches import HOST, LAUNCH, Launch, expand_launches, install_needs
 from tests.suite.sampling import SLICES
+from tests.suite.short import is_short
 from tests.suite.tiers import TIER, TIERS
 from tests.suite.warm import control
 from tests.suite.worker import WorkerPlugin
@@ -33,6 +34,7 @@ EARLY_FOLDER = "tests/ranks"  # its core starts while the other folders are bein
 def pytest_addoption(parser):
     add = parser.getgroup("mpidl").addoption
     add("--all", action="store_true", help="run the tests of all tiers")
+    add("--short", action="store_true", help="without a path or a tier: run suite/short.py's tests")
     add("--slice", type=int, choices=range(SLICES), help="run this part of the tests")
     add("--sample", type=int, metavar="N", help="run the Nth sample of the slow tests' cases")
     add("--minutes", type=float, default=math.inf, help="start no test after this time")
@@ -61,6 +63,16 @@ def has_paths(config):
     return config.args_source == pytest.Config.ArgsSource.ARGS
 
 
+def selects_all_tiers(config):
+    """Return whether a path, `-m` or `--all` alone decides which tests run."""
+    names_tier = set(re.findall(r"\w+", config.option.markexpr)) & set(TIERS)
+    return bool(config.option.all or names_tier or has_paths(config))
+
+
+def runs_short(config):
+    return config.option.short and not selects_all_tiers(config)
+
+
 def deselect(config, items, is_wanted):
     """Remove and return the other items."""
     removed = [item for item in items if not is_wanted(item)]
@@ -80,8 +92,14 @@ class TierSelection:
         self.is_only_core = runs_whole_core(config) and not config.option.all
 
     def pytest_ignore_collect(self, collection_path, config):
-        is_candidate = self.is_only_core and collection_path.match("test_*.py")
-        if not is_candidate or tiers.may_have_core_tests(collection_path, config.rootpath):
+        if not collection_path.match("test_*.py"):
+            return None
+        if runs_short(config):
+            if not is_short(collection_path.relative_to(config.rootpath).as_posix()):
+                return True
+        elif not self.is_only_core:
+            return None
+        if tiers.may_have_core_tests(collection_path, config.rootpath):
             return None
         self.ignored_files.add(collection_path)
         return True
@@ -95,6 +113,8 @@ class TierSelection:
         wanted = self.choose_tiers(items)
         failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
         self.keep(items, lambda item: item.stash[TIER] in wanted or item.nodeid in failed)
+        if runs_short(config):
+            self.keep(items, lambda item: is_short(item.nodeid))
         if config.option.sample is not None:
             sample = sampling.draw_sample(items, config.option.sample)
             self.keep(items, lambda item: item in sample)
@@ -106,9 +126,7 @@ class TierSelection:
         self.left_out += deselect(self.config, items, is_wanted)
 
     def choose_tiers(self, items):
-        option = self.config.option
-        names_tier = set(re.findall(r"\w+", option.markexpr)) & set(TIERS)
-        if option.all or names_tier or has_paths(self.config):
+        if selects_all_tiers(self.config):
             return TIERS
         # That is the core, unless a selection such as `-k name` has only later tests.
         return [min((item.stash[TIER] for item in items), key=TIERS.index, default="core")]
@@ -125,6 +143,9 @@ class TierSelection:
         return shlex.join([*words, "-m", tier])
 
     def pytest_terminal_summary(self, terminalreporter):
+        if runs_short(self.config):
+            terminalreporter.line("these tests cover the main path; to run more: make test-core")
+            return
         if self.ignored_files:
             terminalreporter.line(
                 f"left out: {len(self.ignored_files)} file(s) and {len(self.left_out)} further "
@@ -150,7 +171,7 @@ def count_workers(config):
 
 def runs_whole_core(config):
     """Return whether it is known before the collection that each test of the core will run."""
-    narrowing = "keyword", "markexpr", "deselect", "lf", "stepwise"
+    narrowing = "keyword", "markexpr", "deselect", "lf", "stepwise", "short"
     narrowing += "collectonly", "showfixtures", "show_fixtures_per_test"
     if has_paths(config) or any(config.getoption(name, None) for name in narrowing):
         return False
@@ -176,7 +197,7 @@ class Dispatcher:
     def queue(self):
         environment = make_user_environment()
         # A few files that do without PyTorch are done before a server has imported it.
-        if not has_paths(self.config) or "torch" in sys.modules:
+        if not (has_paths(self.config) or runs_short(self.config)) or "torch" in sys.modules:
             environment |= control.find_servers(self.config)
         return self.cleanup.enter_context(closing(BatchQueue(self.workers, environment)))
 
@@ -280,8 +301,9 @@ class StrictSkips:
     def __init__(self, config):
         lines = (ROOT / "tests/skips.txt").read_text().splitlines()
         self.accepted = [line for line in lines if line and not line.startswith("#")]
+        option = config.option
         # The core runs without the optional libraries that files of later tiers import.
-        self.checks_files = bool(config.option.markexpr or config.option.all or has_paths(config))
+        self.checks_files = bool(option.markexpr or option.all or option.short or has_paths(config))
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_logreport(self, report):

@@ -9,6 +9,7 @@ from itertools import chain
 import pytest
 
 from tests.paths import ROOT
+from tests.suite import short
 from tests.suite.sampling import SLICES
 from tests.suite.warm.control import find_servers
 from tests.support.account import make_user_environment
@@ -134,6 +135,22 @@ def test_the_advised_commands_run_what_was_left_out(collect, arguments):
         assert len(further - names) == int(count)
         names |= further
     assert names == collect(f"--all {arguments}")[0]
+
+
+def test_the_short_run_takes_the_core_of_its_subjects(collect, project, monkeypatch):
+    project.makepyfile(**{"tests/unit/test_other": "def test_other(): pass"})
+    monkeypatch.setattr(short, "SUBJECTS", {"a": "unit/test_a.py", "b": "jobs"})
+    monkeypatch.setattr(short, "LEFT_OUT", "unit/test_a.py::test_plain")
+    assert collect("--short")[0] == CORE - {"plain"}
+    assert collect("--short -m ci")[0] == CI
+
+
+@pytest.mark.static
+def test_the_short_run_names_existing_tests():
+    for entry in " ".join([*short.SUBJECTS.values(), short.LEFT_OUT]).split():
+        file, _, function = entry.partition("::")
+        path = ROOT / "tests" / file
+        assert path.is_dir() or f"def {function}" in path.read_text(), entry
 
 
 def test_the_core_imports_no_file_of_later_tiers_and_misses_no_test(project):

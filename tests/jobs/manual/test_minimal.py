@@ -13,14 +13,14 @@ from tests.support.manual.first_run import PAGE, final
 from tests.support.manual.minimal import accuracy, prepare
 
 PROGRAM = "examples/minimal/train.py"
-pytestmark = pytest.mark.skipif(not h5py.get_config().mpi, reason="h5py is serial")
+needs_mpio = pytest.mark.skipif(not h5py.get_config().mpi, reason="h5py is serial")
 
 
 def losses(output):
     return [float(loss) for loss in re.findall(r"^step \d+: loss (\S+)", output, re.M)]
 
 
-@pytest.mark.slow
+@needs_mpio
 @checks(PAGE, commands=PROGRAM)
 def test_the_program_and_the_configuration_train_the_same_model(terminal, commands):
     make_clone(terminal)
@@ -44,7 +44,7 @@ def test_it_reaches_85_percent_on_1_2_and_3_ranks(terminal):
         assert losses(output) == pytest.approx(losses(outputs[0]), abs=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.core
 def test_a_serial_h5py_and_the_mock_gpu_give_the_same_result(terminal):
     prepare(terminal, real=False)
     (terminal.folder / "mpidl").unlink()  # script.py would import this link

@@ -29,6 +29,7 @@ def wanted(size: int, length: int, dtype: Any) -> np.ndarray:
 
 
 @pytest.mark.core("uint8-auto", "bfloat16-hierarchical", "complex64-nccl")
+@pytest.mark.core("float32-ring", "float32-native")
 @pytest.mark.ci
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("algorithm", ["auto", *ALL_REDUCE])

@@ -42,6 +42,7 @@ def test_the_codes_and_structs_are_those_of_the_headers() -> None:
     assert all(dtype.itemsize == 8 * len(dtype.names) for dtype in structs().values())
 
 
+@pytest.mark.core("*-relu_backward", "*-bias_act", "*-softmax_cross_entropy", "*-column_sums")
 @pytest.mark.slow("cupy-*", "*-topk_unpack")
 @pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(CASES))

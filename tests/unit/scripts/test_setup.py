@@ -177,6 +177,13 @@ def test_missing_pytorch_fails_with_its_cause(own, pip_says, term):
 
 
 @pytest.mark.ci
+def test_the_short_tests_need_no_pytorch(own):
+    assert own.run(INSTALLED, "short-tests").returncode == 0
+    packages = "requirements/run.txt", ".", "requirements/dev.txt"
+    assert own.installed == [f"install {name}" for name in packages]
+
+
+@pytest.mark.ci
 def test_the_core_tests_need_only_native_kernels_and_may_lack_pytorch(own):
     path = f"{own.commands}:/usr/bin:/bin"  # without the guards of the scheduler's commands
     done = own.run(INSTALLED, "tests", PIP_FAILS="torch==2.13.0", PATH=path)
