@@ -44,6 +44,9 @@ _KERNELS = "gemm", "act_forward", "act_backward", "relu_backward", "ramp_forward
 CACHED_ROWS = 96  # a block whose activations stay in the cache
 NARROW = 128  # wider layers need larger blocks, which share the cost of packing the weights
 MAX_ROWS = 768
+# NumPy scales long rows faster, which outweighs its overhead from this many values in a call on.
+LONG_ROW = 128
+MANY_VALUES = 1 << 16
 ChainResult = np.ndarray | dict[str, np.ndarray]
 
 
@@ -171,12 +174,15 @@ def _list_settings(units: UnitConverter, chain: DenseChain) -> dict[str, float |
     symbols["gemm_double"] = "mpidl_gemm_f64"
     is_serial = ops._settings is not None and ops._settings[0] == 1
     is_cached = is_serial and max(chain.widths) <= NARROW
+    row = chain.features + chain.widths[-1]
+    has_long_rows = row > LONG_ROW and not chain.is_table
     return {
         **{name: ctypes.cast(library[s], ctypes.c_void_p).value for name, s in symbols.items()},
         "bytes": chain.dtype.itemsize,
         "features": chain.features,
         "points": chain.points,
         "block_rows": CACHED_ROWS if is_cached else min(choose_block(units) or 1, MAX_ROWS),
+        "max_samples": math.ceil(MANY_VALUES / row) if has_long_rows else 0,
         "is_table": chain.is_table,
         "joins_fields": units._scale is not None,
         "result": _RESULTS.index(chain.result),

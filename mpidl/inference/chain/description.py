@@ -36,6 +36,8 @@ class ChainInputs(NamedTuple):
         center: (inputs,) subtracted first.
         factor: (inputs,) the reciprocal of `std`, or the scale of a table's column.
         fill: (inputs,) the replacement of NaN; NaN for an input that cannot be missing.
+        marks_gap: (inputs,) 1 if the transforms take the value `fill` for a gap.
+        is_promoted: (inputs,) 1 if a float32 input becomes float64 before it is centered.
         earlier: (inputs,) for `data.forward_fill`, the same variable one step earlier, or -1.
         input_threshold: (inputs,) of the logarithmic scale; 0 for a linear input.
         flagged: The input of each flag.
@@ -47,6 +49,8 @@ class ChainInputs(NamedTuple):
     factor: Floats
     std: Floats | None = None
     fill: Floats | None = None
+    marks_gap: Positions | None = None
+    is_promoted: Positions | None = None
     earlier: Positions | None = None
     input_threshold: Floats | None = None
     flagged: Positions | None = None
@@ -170,18 +174,25 @@ def _describe_inputs(units: UnitConverter) -> ChainInputs:
             inputs = inputs._replace(ramp_input=columns, ramp_middle=middles, ramp_slope=slopes)
     else:
         inputs = _describe_normalization(units, samples, count)
-    fill = np.full(count, np.nan, np.float32)
+    fill = np.full(count, np.nan)
+    marks_gap = np.zeros(count, np.int64)
+    is_promoted = np.full(count, int(table is not None))
     earlier = np.full(count, -1)
     thresholds = np.zeros(count)
     for field, sample in zip(spec.features, samples, strict=True):
         if field.missing:
-            fill[sample] = field.fill_values
+            fill[sample] = field.fill_array
+            marks_gap[sample] = np.isfinite(field.gap_markers).reshape(field.fill_array.shape)
+        if field.log or (field.missing and field.fill_array.dtype == np.float64):
+            is_promoted[sample] = 1
         if field.missing and spec.fitted.fills_forward and is_cut(field):
             earlier[sample[:, 1:]] = sample[:, :-1]
         if field.log:
             _set_by_channel(thresholds, field.to_model(sample), field.log.thresholds)
+    if not np.isnan(fill).all():
+        inputs = inputs._replace(fill=fill, marks_gap=marks_gap)
     return inputs._replace(
-        fill=None if np.isnan(fill).all() else fill,
+        is_promoted=is_promoted,
         earlier=earlier if earlier.max() >= 0 else None,
         input_threshold=thresholds if thresholds.any() else None,
     )

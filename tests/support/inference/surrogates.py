@@ -99,6 +99,9 @@ def fields(rng):
     inputs["velocity"] = rng.normal([1, -40], [0.1, 5], (ROWS, 2))
     labels = {"flux": np.sinh(4 * u[:3].T * u[4:].T), "loss": -(10 ** (u[1] * u[2]))}
     roles = f"--feature {' --feature '.join(inputs)} --label flux --label loss"
+    if rng.random() < 0.6:
+        inputs["velocity"] = with_gaps(rng, inputs["velocity"])
+        roles += " --missing mean"
     shard_arrays(inputs | labels, 48, roles)
     data = {"feature": list(inputs), "label": list(labels), "robust": True, "ramps": 3}
     return {"data": data | {"log": ["decades", *labels]}, "task": {"linear_path": True}}

@@ -45,7 +45,7 @@ def read_field(spec, field, x):
             steps.reverse()
         x = torch.stack(steps, 1)
     if field.missing:
-        x = torch.where(x.isnan(), tensor(np.float32(field.fill_values)), x)
+        x = torch.where(x.isnan(), tensor(field.fill_array), x)
     x = x.permute(0, *(axis + 1 for axis in field.order))
     x = x.reshape(len(x), math.prod(spec.shape[:-1]), -1)
     if not field.log:
@@ -59,12 +59,12 @@ def encode(spec, raw):
     if not (table := spec.fitted.table):
         pairs = zip(spec.features, parts, strict=True)
         return torch.cat([(x - tensor(f.mean)) / tensor(f.std) for f, x in pairs], -1).flatten(1)
-    gaps = torch.cat([x.reshape(len(x), -1) for x in raw.values()], 1).isnan()
+    is_nan = torch.cat([x.reshape(len(x), -1) for x in raw.values()], 1).isnan()
     rows = torch.cat(parts, -1)[:, 0]
-    features = encode_table(table, rows, gaps)
+    features = encode_table(table, rows, is_nan)
     # A value that equals its replacement counts as missing, but has the slope of its neighbors.
-    stored = {name: x.detach().numpy() for name, x in raw.items()}
-    gaps = gaps | torch.tensor(spec.join_columns(stored)[1])
+    stored = {f.name: f.impute(raw[f.name].detach().numpy()) for f in spec.features}
+    gaps = torch.tensor(spec.join_columns(stored)[1])
     return encode_table(table, rows, gaps).detach() + (features - features.detach())
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from copy import deepcopy
 from pathlib import Path
 
-import numpy as np
-
 from mpidl.errors import ConfigError
 from mpidl.files import writing
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
@@ -53,7 +51,6 @@ class CSource(Exporter):
                 file=predictor.path,
                 remedy=f"export it to ONNX, by naming the file {self.path.with_suffix('.onnx')}",
             ) from None
-        _check_finite(chain, predictor.path)
         dtype = "float64" if self.input_dtype == AUTO else self.input_dtype
         prefix = choose_prefix(self.path.stem)
         sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest)
@@ -105,11 +102,3 @@ def _convert_module(model: Model) -> Model:
         return make_model(conversion.make(), module, shape, model.ops, dtype=model.parameters.dtype)
     except ConfigError as error:
         raise NotAChainError(f"its module does not convert: {error.what}") from None
-
-
-def _check_finite(chain: DenseChain, path: Path) -> None:
-    arrays = [array for name, array in chain.list_arrays().items() if name != "fill"]
-    arrays += [part for step in chain.steps for part in step if isinstance(part, np.ndarray)]
-    if not all(np.isfinite(array).all() for array in arrays):
-        what = "the model's weights and scales must be finite, but some are NaN or infinite"
-        raise ConfigError(what, file=path, remedy="export an earlier checkpoint, or train again")

@@ -169,7 +169,7 @@ def _measure_log_rounding(predictor: Predictor, batch: Batch) -> float:
         for field in predictor.spec.features:
             if field.log:
                 x = batch[field.name].astype(np.float64)
-                is_moved = field.log.is_log & ~find_imputed(x, field.fill_values)
+                is_moved = field.log.is_log & ~find_imputed(x, field.gap_markers)
                 moved[field.name] = x * (1 + change * is_moved)
         outputs.append(np.array(run_network(predictor.inputs, moved)))
     distance = abs(outputs[1] - outputs[0])
