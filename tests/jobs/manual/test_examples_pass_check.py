@@ -9,6 +9,7 @@ import shutil
 from functools import partial
 from importlib.util import find_spec
 
+import numpy as np
 import pytest
 
 from tests.jobs.helpers import mpidl
@@ -63,6 +64,16 @@ def ratings(terminal):
 def surrogate(terminal):
     shutil.copytree(ROOT / "examples/surrogate", terminal.folder, dirs_exist_ok=True)
     return ["run.toml"]
+
+
+def radiation(terminal):
+    temperature, soot = np.random.default_rng(0).uniform([600, 0.1], [2600, 2], (400, 2)).T
+    cells = {"temperature": temperature, "soot": soot, "emission": soot * temperature**4}
+    np.savez("cells.npz", **cells)
+    roles = "--feature temperature --feature soot --label emission"
+    terminal.prepare(f"shard cells.npz {roles} --split 0.9,0.1 --out cells")
+    data = "--set=data.train=cells/train", "--set=data.validation=cells/test"
+    return ["examples/radiation/run.toml", *data]
 
 
 def plume(terminal):
@@ -135,6 +146,7 @@ JOBS = {
     },
     "digits": digits,
     "plume": plume,
+    "radiation": radiation,
     "ratings": ratings,
     "surrogate": surrogate,
     **{job.__name__: job for job in (lora, module, custom_step, readme, net, table, photos, text)},

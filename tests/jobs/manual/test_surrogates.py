@@ -1,12 +1,15 @@
 """The page on saving, loading and differentiating a hand-built model."""
 
 import re
+import shutil
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
 
 from tests.jobs.manual.pages import checks, find_block, shows
+from tests.paths import ROOT
 
 CHECK = """
 assert abs(pressure - pascal[:2]).max() < 100
@@ -55,3 +58,21 @@ def test_the_c_program(terminal, export, source, build):
     variables = f"export CONDA_PREFIX={prefix} ORT_DISABLE_TELEMETRY=1"
     terminal.run(f"{variables}\n{terminal.text(build).strip()} > printed.txt")
     terminal.python(EQUAL_TO_WHOLE_GRID)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("compilers")
+@shows("docs/guide/inference.md", "Newton iterations")
+@checks("docs/guide/inference.md", build="-DSURROGATE", call="call net_jacobian")
+def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
+    pytest.importorskip("xarray")
+    if not (shutil.which("mpif90") and shutil.which("gfortran")):
+        pytest.skip("needs scripts/setup.sh compilers")
+    shutil.copytree(ROOT / "examples/radiation", terminal.folder, dirs_exist_ok=True)
+    assert terminal.text(build) in (terminal.folder / "round_trip.sh").read_text()
+    source = (terminal.folder / "solver.F90").read_text()
+    assert textwrap.indent(terminal.text(call), "    ") in source
+    output = terminal.run("bash round_trip.sh")
+    *_, exact, learned = re.findall(r"temperature ([\d.]+) K, at most (\d+)", output)
+    assert abs(float(learned[0]) - float(exact[0])) < 2
+    assert int(learned[1]) <= int(exact[1]) + 1  # a wrong tangent would converge only linearly

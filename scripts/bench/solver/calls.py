@@ -1,0 +1,146 @@
+"""Time a solver's calls of a small MLP in turns with ONNX Runtime, on one thread.
+
+    scripts/setup.sh compilers && scripts/setup.sh onnxruntime
+    python scripts/bench/solver/calls.py [ROUNDS]
+
+Fortran calls the exported C file or ONNX Runtime's C API. Python calls `load_model` or an
+`InferenceSession`. Times are CPU times, and the results of both sides are compared.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import chdir
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+import mpidl
+from mpidl.nn import Dense, Model
+from mpidl.observe.table import markdown_table
+
+HERE = Path(__file__).resolve().parent
+RUNTIME = Path(sys.prefix, "onnxruntime")
+FLAGS = "-O3 -march=native", "-O2"
+TURN_SECONDS = 0.1
+Turn = Callable[[np.ndarray], tuple[float, np.ndarray]]  # gives seconds per call, and the outputs
+
+
+def run(command: str, *paths: str | Path) -> str:
+    done = subprocess.run([*shlex.split(command), *paths], capture_output=True, text=True)
+    if done.returncode:
+        sys.exit(f"{command} has failed:\n{done.stderr}")
+    return done.stdout
+
+
+def draw_cells(count: int, inputs: int) -> np.ndarray:
+    return np.random.default_rng(0).normal(size=(count, inputs)).astype(np.float32)
+
+
+def save_mlp(inputs: int, outputs: int, activation: str) -> tuple[str, int]:
+    layers = [*(Dense(64, activation=activation) for _ in range(3)), Dense(outputs)]
+    model = Model(layers, (inputs,), mpidl.create_ops("numpy"))
+    model.parameters.initialize(0)
+    x, y = ((np.linspace(0.1, 0.2, n), np.linspace(1, 2, n)) for n in (inputs, outputs))
+    mpidl.save_model("model.h5", model, mpidl.Normalization(model, {"features": x}, {"y": y}))
+    return "model.h5", inputs
+
+
+def train_model_of_init() -> tuple[str, int]:
+    x = draw_cells(5000, 11)
+    labels = [f"y{index}" for index in range(9)]
+    header = ",".join([*(f"x{index}" for index in range(11)), *labels])
+    rows = np.hstack([x, np.sin(3 * x[:, :9]) + 0.2 * x[:, :9] * x[:, 2:]])  # `init` adds ramps
+    np.savetxt("cells.csv", rows, "%.6g", ",", header=header, comments="")
+    run(f"mpidl shard cells.csv --label {' --label '.join(labels)} --split 0.8,0.2 --out data")
+    run("mpidl init data")
+    run("mpidl train run.toml --set train.epochs=10 --set train.output=run")
+    return "run", x.shape[1]
+
+
+MODELS = {
+    "11-64-64-64-9, ReLU": partial(save_mlp, 11, 9, "relu"),
+    "8-64-64-64-4, tanh": partial(save_mlp, 8, 4, "tanh"),
+    "of `init`, 11 to 9": train_model_of_init,
+}
+
+
+def link_caller(name: str, *objects: str) -> Turn:
+    run(f"gfortran -O2 -o {name} net_mod.f90", HERE / "caller.f90", *objects)
+
+    def take_turn(x: np.ndarray) -> tuple[float, np.ndarray]:
+        x.astype(np.float64).tofile("x.bin")
+        return float(run(f"./{name}")), np.fromfile("y.bin")
+
+    return take_turn
+
+
+def time_python(call: Callable[[], object]) -> tuple[float, np.ndarray]:
+    outputs = np.ravel(np.asarray(call()))
+    calls = 0
+    start = time.process_time()
+    while (seconds := time.process_time() - start) < TURN_SECONDS:
+        for _ in range(50):
+            call()
+        calls += 50
+    return seconds / calls, outputs
+
+
+def list_pairs(path: str) -> Iterator[tuple[str, tuple[int, ...], Turn, Turn]]:
+    """Yield the caller, the numbers of cells, mpidl's turn and ONNX Runtime's turn."""
+    import onnxruntime
+
+    run(f"mpidl export {path} net.c")
+    run(f"mpidl export {path} net.onnx --input-dtype float32")
+    run("cc -O2 -c -I.", f"-I{RUNTIME}/include/onnxruntime/core/session", HERE / "onnx_runtime.c")
+    library = f"-L{RUNTIME}/lib", f"-Wl,-rpath,{RUNTIME}/lib", "-lonnxruntime"
+    peer = link_caller("peer", "onnx_runtime.o", *library)
+    for flags in FLAGS:
+        run(f"cc {flags} -c net.c")
+        yield f"Fortran, `{flags}`", (1, 1000), link_caller("ours", "net.o"), peer
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session = onnxruntime.InferenceSession("net.onnx", options, ["CPUExecutionProvider"])
+    model = mpidl.load_model(path, "numpy")
+    yield (
+        "Python",
+        (1, 10, 100),
+        lambda x: time_python(partial(model.predict, x)),
+        lambda x: time_python(partial(session.run, ["value"], {"features": x})),
+    )
+
+
+def compare(ours: Turn, peer: Turn, x: np.ndarray, rounds: int) -> dict[str, object]:
+    turns = [(ours(x), peer(x)) for _ in range(rounds)]
+    np.testing.assert_allclose(*(outputs for _, outputs in turns[0]), atol=1e-4)
+    times = 1e6 * np.array([[seconds for seconds, _ in pair] for pair in turns]).T
+    low, median, high = np.quantile(times[1] / times[0], [0, 0.5, 1])
+    return {
+        "mpidl, µs": float(np.median(times[0])),
+        "ONNX Runtime, µs": float(np.median(times[1])),
+        "speedup": f"{median:.2f} ({low:.2f} to {high:.2f})",
+    }
+
+
+def main(rounds: int = 7) -> None:
+    os.environ.update(ORT_DISABLE_TELEMETRY="1", OMP_NUM_THREADS="1")
+    rows = []
+    for name, make in MODELS.items():
+        with TemporaryDirectory() as folder, chdir(folder):
+            path, inputs = make()
+            for caller, counts, ours, peer in list_pairs(path):
+                for count in counts:
+                    row = {"model": name, "caller": caller, "cells": f"{count:,}"}
+                    rows.append(row | compare(ours, peer, draw_cells(count, inputs), rounds))
+    print(markdown_table(rows))
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
