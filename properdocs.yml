@@ -78,7 +78,8 @@ nav:
       - "Large datasets": reference/large-datasets.md
       - "Custom datasets": reference/datasets.md
       - "Records and templates": reference/records.md
-      - "Recipes for other formats": reference/recipes.md
+      - "Read files with a function": reference/open.md
+      - "Recipes for other layouts and formats": reference/recipes.md
   - "Reference: jobs":
       - "Batch systems: SLURM, PBS, LSF, Flux": reference/clusters.md
       - "Checkpoints, restarts and fault tolerance": reference/checkpoints.md

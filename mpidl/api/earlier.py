@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from mpidl import checkpoint as ckpt
+from mpidl.api.inputs.labeled import expects_axes
 from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleStorage
 from mpidl.api.saved import look_at
@@ -50,6 +51,7 @@ class Earlier:
         coding = coding_of(self.spec) if self.spec.target.fields else None
         missing = wish.missing or bool(self.spec.missing)
         integers = any(field.dtype for field in self.spec.features)
+        wish = replace(wish, uses_axes=expects_axes(self.spec, self._settings.get("defaults")))
         return replace(wish, coding=coding, known=known or None, missing=missing, integers=integers)
 
     def storage(self, storage: SampleStorage) -> SampleStorage:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sized
-from contextlib import AbstractContextManager, closing
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,12 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.api.inputs.arrays import FEATURES, Features, is_frame, read_features
 from mpidl.api.inputs.datasets import open_object
+from mpidl.api.inputs.labeled import (
+    AS_DICT,
+    LabeledSamples,
+    expects_axes,
+    is_xarray_dataset,
+)
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, read_labels, typed
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.comm.context import Context
@@ -20,19 +26,22 @@ from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
-from mpidl.errors import ConfigError, DataError, ShapeError
+from mpidl.errors import ConfigError, DataError, MpidlError, ShapeError
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
+from mpidl.inference.inputs.opener import ModelOpener
 from mpidl.inference.inputs.samples import (
     RawSamples,
     SampleSource,
     as_trained,
     follow_samples,
+    open_raw,
     open_samples,
 )
 from mpidl.inference.jobs.arrays import batch_size
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
+from mpidl.log import logger
 from mpidl.modeling.by_name import gather_fields, has_named_columns
 from mpidl.modeling.history.ranges import NO_RANGES, RangeWatch
 from mpidl.modeling.units import split_complex
@@ -67,6 +76,8 @@ class Trained:
         self.predictor = Predictor(path, context)
         self.spec = self.predictor.spec
         self._ranges = RANGES.read_beside(self.predictor.path)  # None after the one warning
+        self._opener = ModelOpener(self.predictor, context)
+        self._has_compared_axes = False
 
     @property
     def classes(self) -> NDArray[Any] | None:
@@ -83,7 +94,7 @@ class Trained:
             return self.predictor.task.predictions(
                 np.empty((0, *self.predictor.shape), self.predictor.task.dtype)
             )
-        with closing(self._open(Pair(x, None), scored=False)) as samples:
+        with self._opening(Pair(x, None), scored=False) as samples:
             grids = OutputGrids(self.predictor.task, samples.grids)
             watch = RangeWatch(self.predictor.task, self._ranges or NO_RANGES)
             pieces = []
@@ -130,7 +141,7 @@ class Trained:
 
             with _collate_of(objects or {}):
                 return evaluate_custom(self.predictor, _choose(pair), self._context).record()
-        with closing(self._open(pair, scored=True)) as samples:
+        with self._opening(pair, scored=True) as samples:
             predictor = self.predictor
             task = predictor.task
             loss = task.loss_of_evaluation(predictor.build_loss(predictor.scoring_ops))
@@ -145,6 +156,47 @@ class Trained:
         for low, high in split_ranges([(0, len(samples))], batch_size(self.predictor)):
             yield Passed(self.predictor, samples.read(low, high), first=low)
 
+    @contextmanager
+    def _opening(self, pair: Pair, *, scored: bool) -> Iterator[SampleSource]:
+        """Yield the samples. A raw file first passes through the model's function of --open."""
+        with ExitStack() as resources:
+            if isinstance(pair.x, str | Path) and not names_dataset(pair.x):
+                (path,) = resources.enter_context(self._opener.opening([Path(pair.x)]))
+                pair = Pair(path, pair.y)
+            open_pair = self._open_xarray if is_xarray_dataset(pair.x) else self._open
+            yield resources.enter_context(closing(open_pair(pair, scored=scored)))
+
+    def _open_xarray(self, pair: Pair, *, scored: bool) -> SampleSource:
+        """Open a Dataset by its axes, or as a dict if the model's release and defaults do so."""
+        if expects_axes(self.spec, self.predictor.config.defaults):
+            return self._open_by_axes(pair, scored=scored)
+        try:
+            samples = self._open(pair, scored=scored)
+        except DataError:
+            with suppress(DataError):
+                return self._open_by_axes(pair, scored=scored)
+            raise
+        if self.spec.grids and not self._has_compared_axes:
+            self._has_compared_axes = True
+            with suppress(MpidlError):
+                path, _ = LabeledSamples(pair.x, None, {}).as_file(coding_of(self.spec))
+                expected = open_raw([path], self.predictor.task, loud=False).read(0, 1)
+                actual = samples.read(0, 1)
+                names = [field.name for field in self.spec.features]
+                if not all(np.allclose(actual[n], expected[n], atol=0) for n in names):
+                    logger.warning(AS_DICT)
+        return samples
+
+    def _open_by_axes(self, pair: Pair, *, scored: bool) -> SampleSource:
+        self.predictor.follow({field.name: field.shape for field in self.spec.features})
+        labeled = LabeledSamples(*pair, as_trained(self.spec, {}))
+        return self._open_file(*labeled.as_file(coding_of(self.spec)), scored=scored)
+
+    def _open_file(self, path: Path, options: Mapping[str, Any], *, scored: bool) -> SampleSource:
+        follow_samples(self.predictor, [path], self._context, options)
+        task = self.predictor.task
+        return open_samples([path], task, self._context, scored=scored, options=options)
+
     def _open(self, pair: Pair, *, scored: bool) -> SampleSource:
         """Open the samples in the form that the model expects.
 
@@ -157,10 +209,9 @@ class Trained:
         if names_dataset(pair.x) or (pair.y is None and _is_torch_dataset(pair.x)):
             config, choice = predictor.config, _choose(pair)
             return DatasetSamples(config, predictor.task, choice, context, scored=scored)
-        if isinstance(pair.x, str | Path):
-            paths, options = [Path(pair.x)], {"label": pair.y} if isinstance(pair.y, str) else {}
-            follow_samples(predictor, paths, context, options)
-            return open_samples(paths, predictor.task, context, scored=scored, options=options)
+        if isinstance(pair.x, Path):
+            options = {"label": pair.y} if isinstance(pair.y, str) else {}
+            return self._open_file(pair.x, options, scored=scored)
         task = predictor.task
         stored = self._table_roles()
         x, y = take_column(pair)

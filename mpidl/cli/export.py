@@ -21,6 +21,7 @@ from mpidl.inference.export.formats import (
     SHARD_MIB,
     FolderLayout,
 )
+from mpidl.log import logger
 from mpidl.options import OneOf, Rate
 
 
@@ -69,6 +70,7 @@ class ExportCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
+        from mpidl.data.opener.function import describe_expected_input
         from mpidl.inference.export.preprocessing import warn_of_private_names
         from mpidl.storage import current_operation
 
@@ -94,6 +96,8 @@ class ExportCommand(Command, frozen=True):
                 self.audit.add_model(predictor.loaded.files)
                 written = exporter.write(predictor)
                 warn_of_private_names(predictor)
+                if opener := predictor.spec.opener:
+                    logger.notice(describe_expected_input(opener))
                 return written, exporter.parameters or predictor.model.parameters.count
 
         written, parameters = context.on_root(export, f"writing {self.output}", tuple[str, int])

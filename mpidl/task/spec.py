@@ -16,7 +16,13 @@ from mpidl.data.schema.axes import MAP_AXES, FieldAxes, channel_shape
 from mpidl.data.schema.field import Arrays, Field, is_cut, refuse_other
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.schema.manifest import Manifest, require_dense
-from mpidl.data.schema.plan import AxisNames, ReadingPlan, recall_plan, without_parts_of_0_10
+from mpidl.data.schema.plan import (
+    AxisNames,
+    OpenerPlan,
+    ReadingPlan,
+    recall_plan,
+    without_parts_of_0_10,
+)
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
@@ -428,6 +434,12 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         """The names of all fields that training reads."""
         return list(dict.fromkeys(f.name for f in (*self.features, *self.target.fields)))
 
+    @property
+    def opener(self) -> OpenerPlan | None:
+        """The function of --open that has read the training files."""
+        plan = self.step_data.plan if self.step_data else self.plan
+        return plan.opener if plan else None
+
     def named_as(self, other: InputSpec) -> InputSpec:
         """Return a copy that takes missing class names, columns and metadata from `other`.
 
@@ -441,7 +453,11 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         )
         features = _named_as(self.features, other.features)
         # The options that selected the arrays may differ, as long as the fields are the same.
-        plans = [plan for plan in (self.plan, other.plan) if plan and (plan.files or plan.picks)]
+        plans = [
+            plan
+            for plan in (self.plan, other.plan)
+            if plan and (plan.files or plan.picks or plan.opener)
+        ]
         plan = self.plan
         if plans or without_parts_of_0_10(plan) == without_parts_of_0_10(other.plan):
             plan = other.plan

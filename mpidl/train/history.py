@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from mpidl.checkpoint import SUFFIX
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import readers_of
+from mpidl.files.outages import retrying
 from mpidl.log import logger
 from mpidl.modeling.history.ranges import measure_ranges
 from mpidl.report.stored import RANGES
-from mpidl.task.spec import CUSTOM
+from mpidl.storage import choose_protection
+from mpidl.task.spec import CUSTOM, InputSpec
 from mpidl.train.assemble import Parts
 
 
@@ -24,6 +28,17 @@ def check_split_of_weights(config: Config) -> None:
         with open_checkpoint(path) as file:
             meta = read_meta(file, path)
         warn_of_new_split(meta, path, config.data.held_out.values())
+
+
+def store_opener(spec: InputSpec, config: Config, context: Context) -> None:
+    """Copy the dataset's function of --open into the run directory, unexecuted. Collective."""
+    if (opener := spec.opener) is None:
+        return
+    from mpidl.data.opener.function import write_opener_copy
+
+    protection = choose_protection(config.security.seal_for, context, stored=True)
+    copy = partial(write_opener_copy, opener, Path(config.train.output), protection)
+    context.on_root(retrying(copy), "copying the function of --open")
 
 
 def store_ranges(parts: Parts) -> None:

@@ -11,6 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.api.inputs.arrays import is_frame
+from mpidl.api.inputs.labeled import (
+    is_xarray_dataset,
+)
 from mpidl.api.inputs.samples import (
     Pair,
     SampleOptions,
@@ -229,7 +232,8 @@ def _read_held_out(
         return Pair(argument, y)
     if isinstance(argument, tuple | list) and len(argument) == 2:
         return take_column(Pair(*argument))
-    if is_frame(argument) and (isinstance(y, str | int) or is_names(y)):
+    has_names = is_frame(argument) or is_xarray_dataset(argument)
+    if has_names and (isinstance(y, str | int) or is_names(y)):
         return take_column(Pair(argument, y))
     if is_streamed(argument) and not isinstance(argument, int | float):
         return write(argument, split=split)

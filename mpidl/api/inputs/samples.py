@@ -20,6 +20,13 @@ from mpidl.api.inputs.arrays import (
     to_numeric_array,
     with_channels_last,
 )
+from mpidl.api.inputs.labeled import (
+    AS_DICT,
+    LabeledSamples,
+    fails_as_dict,
+    has_mixed_axes,
+    is_xarray_dataset,
+)
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, LabelSummary, agree, read_labels
 from mpidl.comm.context import Context
 from mpidl.comm.objects import largest
@@ -31,6 +38,7 @@ from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import DataError
+from mpidl.log import logger
 from mpidl.storage import temporary_file
 
 ARRAYS = (np.ndarray, list, tuple, Mapping)
@@ -57,6 +65,7 @@ class SampleOptions:
         tokens: Integers in x are token IDs.
         integers: Integer arrays in x keep their dtype.
         reading: Further arguments of `open_source`, for a raw file.
+        uses_axes: Read an `xarray.Dataset` by its axes, even if it could be read as a dict.
     """
 
     task: str = ""
@@ -66,6 +75,7 @@ class SampleOptions:
     tokens: bool = False
     integers: bool = False
     reading: Mapping[str, Any] | None = None
+    uses_axes: bool = False
 
 
 def is_streamed(x: Any) -> bool:
@@ -208,7 +218,10 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         with context.fail_together(f"opening {pair.x}"):
             return _open_file(Path(pair.x), pair.y, wish)
     with context.fail_together("reading x and y"):
-        if pair.x is not None:
+        if labeled := _find_labeled(pair, wish, warns=context.is_root):
+            labels = labeled.labels
+            check_complete(features, labels, missing=wish.missing)
+        elif pair.x is not None:
             as_tokens, stored = wish.tokens or wish.integers, Roles(missing=wish.missing)
             features = read_features(pair.x, wish.known, tokens=as_tokens, stored=stored)
             features = with_channels_last(features)
@@ -219,6 +232,11 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
     coding = wish.coding or agree(seen, wish.task, context)
     tokens = _count_tokens(features, context) if wish.tokens else 0
     with context.fail_together("reading y"):
+        if labeled:
+            source = labeled.open(coding)
+            if labels is None:
+                return source, _find_coding(source)
+            return source.with_metadata({LABEL: _describe_label(coding)}), coding
         arrays = dict(features.arrays)
         if labels is not None:
             arrays[LABEL] = _encode_labels(labels, features, coding)
@@ -226,6 +244,18 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         if tokens:
             source = source.with_metadata({name: {"classes": tokens} for name in features.arrays})
         return source, coding
+
+
+def _find_labeled(pair: Pair, wish: SampleOptions, *, warns: bool) -> LabeledSamples | None:
+    """Return the samples of an `xarray.Dataset`, unless it is read as a plain dict."""
+    if wish.tokens or not is_xarray_dataset(pair.x):
+        return None
+    if wish.uses_axes or wish.reading or fails_as_dict(*pair):
+        options = {"missing": wish.missing, "real_labels": wish.task == "regression"}
+        return LabeledSamples(*pair, {**options, **(wish.reading or {})})
+    if warns and has_mixed_axes(*pair):
+        logger.warning(AS_DICT)
+    return None
 
 
 def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Coding]:
@@ -244,8 +274,17 @@ def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Cod
     if wish.task == "classification" and column and column.dtype == "float64":
         plan = ReadingPlan(labels="class")  # integers were taken for measurements
         source = read(plan=plan.with_words(options.get("plan", plan)))
+    return source, _find_coding(source)
+
+
+def _find_coding(source: Source) -> Coding:
     kinds = [np.dtype(label.dtype).kind for label in source.labels.values()]
-    return source, Coding(real="f" in kinds)
+    return Coding(real="f" in kinds)
+
+
+def _describe_label(coding: Coding) -> FieldMetadata:
+    reference: Reference = {TYPE: coding.kind} if coding.classes else {}
+    return {"role": "label", "class_names": coding.names, "reference": reference}
 
 
 def check_complete(
@@ -315,8 +354,7 @@ def _source(
         name: {"role": "feature", "columns": features.columns.get(name, ())} for name in arrays
     }
     if LABEL in arrays:
-        reference: Reference = {TYPE: coding.kind} if coding.classes else {}
-        known[LABEL] = {"role": "label", "class_names": coding.names, "reference": reference}
+        known[LABEL] = _describe_label(coding)
     return Source(
         count,
         lambda start, stop: {name: array[start:stop] for name, array in arrays.items()},

@@ -47,6 +47,8 @@ def hash_samples(source: Source) -> str:
     }
     described = source.class_names, columns, references  # must not change: it names folders
     digest = hashlib.sha256(repr((kinds, source.samples, *described)).encode())
+    if source.plan and source.plan.from_xarray:
+        digest.update(repr([source.grid(name) for name in first]).encode())
     for start in range(0, source.samples, step):
         for array in source.read(start, min(start + step, source.samples)).values():
             digest.update(np.ascontiguousarray(to_storable(array)).reshape(-1).view(np.uint8).data)
@@ -247,7 +249,8 @@ def store_samples(
             notes.append(f"too few samples for a {split} part: all are trained on")
     columns = (field.columns for field in source.fields.values() if field.columns)
     known: Known = {name: {} for name in next(columns, ())}
-    like_training = replace(wish, coding=coding, known=known or None)
+    uses_axes = bool(source.plan and source.plan.from_xarray)
+    like_training = replace(wish, coding=coding, known=known or None, uses_axes=uses_axes)
     for split, samples in held_out.items():
         if isinstance(samples, Pair):
             other, _ = read_samples(samples, like_training, context)

@@ -21,7 +21,12 @@ from numpy.typing import NDArray
 
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.data.schema.plan import has_grid_selection, has_parts_of_0_10, has_selection
+from mpidl.data.schema.plan import (
+    has_grid_selection,
+    has_parts_of_0_10,
+    has_parts_of_0_13,
+    has_selection,
+)
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files.decoding import decode_tree
 from mpidl.models.defaults import shorten
@@ -302,7 +307,12 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
-    LOG_VERSION: VersionFeatures("0.13", ("data.log",), in_settings=_has_values_of_0_13),
+    LOG_VERSION: VersionFeatures(
+        "0.13",
+        ("data.log",),
+        in_settings=_has_values_of_0_13,
+        in_inputs=lambda spec: bool(spec.opener) or has_parts_of_0_13(spec.plan),
+    ),
     LOOP_STATE_VERSION: VersionFeatures("0.12"),
     SPATIAL_VERSION: VersionFeatures(
         "0.11",

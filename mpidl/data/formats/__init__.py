@@ -41,6 +41,7 @@ from mpidl.data.sources.labels import (
 )
 from mpidl.data.sources.layout.dates import read_coordinate_times
 from mpidl.data.sources.layout.file_order import doubt_decimals
+from mpidl.data.sources.layout.named_steps import NAME_CLOCK
 from mpidl.data.sources.layout.origins import with_places
 from mpidl.data.sources.questions import or_opener, suggest_opener
 from mpidl.data.sources.selection import keeping_first
@@ -216,8 +217,6 @@ def _open_inputs(
         )
         source = _with_former_reading(source, plan)
         source = _with_warnings(report_joined(source), paths, roles, context)
-        if source.places and (doubts := doubt_decimals(source.places.blocks.paths)):
-            source = source if read_coordinate_times(source) else source.with_notes(doubts)
         is_new = not (known or plan.files)
         source = align_and_pick(source, plan, where, by_position=roles.by_position, is_new=is_new)
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
@@ -270,6 +269,10 @@ def _with_warnings(
     warnings = _warn_of_writers(source, paths) if context is None or context.is_root else []
     if not (roles.labels or roles.known):
         warnings += _warn_of_components(source)
+    doubts = doubt_decimals(source.places.blocks.paths) if source.places else []
+    is_sorted_by_name = roles.plan.series and roles.plan.series.order == (NAME_CLOCK,)
+    if doubts and not (is_sorted_by_name or read_coordinate_times(source)):
+        warnings += doubts
     return source.with_notes(warnings) if warnings else source
 
 

@@ -70,7 +70,7 @@ def convert_frame(frame: Any) -> arrow.Table:
         if name is not None and name not in frame.columns:
             frame[name] = values
     # Arrow rejects the byte order of FITS and NetCDF-3.
-    swapped = {n: t for n, t in frame.dtypes.items() if not getattr(t, "isnative", True)}
+    swapped = {n: t for n, t in frame.dtypes.items() if isinstance(t, np.dtype) and not t.isnative}
     if swapped:
         frame = frame.astype({name: dtype.newbyteorder("=") for name, dtype in swapped.items()})
     return frame_to_table(frame)
@@ -159,11 +159,12 @@ def _restore_encoding(decoded: Variable, encoding: Mapping[str, Any]) -> Variabl
     try:
         with warnings.catch_warnings(action="ignore"):
             stored = xarray.conventions.encode_cf_variable(decoded)
+            stored.encoding = {}
             stored.attrs.pop("calendar", None)
             stored.attrs |= {key: encoding[key] for key in _TIME if key in encoding}
             again = xarray.decode_cf(
                 xarray.Dataset({"": stored}), decode_timedelta=decoded.dtype.kind == "m"
-            )[""].variable
+            )[""].variable.load()
             return stored if again.dtype == decoded.dtype and again.equals(decoded) else None
     except (ValueError, TypeError, OverflowError):
         return None

@@ -14,6 +14,7 @@ from mpidl.data.schema.manifest import NAME
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.layout.places import WindowPlaces, is_run_name
 from mpidl.data.sources.layout.skipped_steps import regular_interval
 from mpidl.data.sources.series_windows import count_within
@@ -116,9 +117,7 @@ def warn_of_snapshots(steps: Source) -> list[WarningText]:
         return []
     blocks = places.blocks
     fewest, most = blocks.rows.extent
-    is_named = any(
-        {"time", "sample"} & {*array.axes} for array in plan.arrays.values() if array.why
-    )
+    is_named = any(array.why == SAID or "time" in array.axes for array in plan.arrays.values())
     has_snapshots = fewest == most or blocks.group(0).rpartition("/")[2][:1].isdigit()
     if is_named or most == 1 or blocks.rows.length < MIN_SNAPSHOTS or not has_snapshots:
         return []

@@ -200,6 +200,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         up_to_0_9: Whether files are read as by releases up to 0.9.0, for their datasets and models:
             a month of a 360-day calendar has 30.44 days, and a category of pandas is its code.
         opener: The function that has read the files; None if they were read directly.
+        from_xarray: Whether `fit` has read an `xarray.Dataset` by the names of its axes.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -216,6 +217,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     skips_gaps: bool = False
     up_to_0_9: bool = False
     opener: OpenerPlan | None = None
+    from_xarray: bool = False
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -256,6 +258,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             self.skips_gaps or specified.skips_gaps,
             self.up_to_0_9 or specified.up_to_0_9,
             specified.opener or self.opener,
+            self.from_xarray or specified.from_xarray,
         )
 
 
@@ -286,6 +289,11 @@ def has_parts_of_0_10(plan: ReadingPlan | None) -> bool:
     if plan is None:
         return False
     return plan.up_to_0_9 or any(column.kept for column in plan.columns.values())
+
+
+def has_parts_of_0_13(plan: ReadingPlan | None) -> bool:
+    """Return whether a plan has parts that releases up to 0.12.0 cannot read."""
+    return plan is not None and (plan.opener is not None or plan.from_xarray)
 
 
 def without_parts_of_0_10(plan: ReadingPlan | None) -> ReadingPlan | None:

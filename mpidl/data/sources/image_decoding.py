@@ -286,7 +286,8 @@ class ImageReader:
             if (colors == colors[..., :1]).all():
                 mask = colors[..., 0]  # gray, saved as RGB
         if mask.ndim != 2 or mask.dtype.kind not in "bui" or mask.min() < 0 or mask.max() >> 16:
-            raise _error(path, "holds colors or continuous values, but must hold class indices")
+            what = "holds colors or continuous values, but must hold class indices"
+            raise _error(path, what, or_opener(_SAVE, "number the colors", "masks-in-color"))
         dtype = np.uint8 if mask.dtype.itemsize == 1 else np.uint16
         if self._size:
             mask = np.asarray(self.fit(self._pillow.fromarray(mask.astype(dtype)), between=False))

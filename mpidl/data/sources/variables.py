@@ -23,6 +23,7 @@ from mpidl.data.schema.projection import describe_projection
 from mpidl.data.sources.axes import (
     NAMES,
     SAID,
+    Described,
     auxiliary,
     find_dimension,
     name_axes,
@@ -159,10 +160,7 @@ def choose_variables(
     for name in wanted:
         if name not in dataset:
             raise _no_variable(path, dataset, name)
-    described = {
-        str(name): (tuple(map(str, each.dims)), {**each.encoding, **each.attrs})
-        for name, each in dataset.variables.items()
-    }
+    described = describe_variables(dataset)
     beside = auxiliary(described)
     usual = wanted or [
         str(name)
@@ -203,6 +201,14 @@ def choose_variables(
     ranges = not roles.training.unplanned
     notes += () if ranges else _ignored_ranges(dataset, names)
     return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed, ranges, static)
+
+
+def describe_variables(dataset: Any) -> Described:
+    """Return the dimensions and attributes of each variable of an `xarray.Dataset`."""
+    return {
+        str(name): (tuple(map(str, each.dims)), {**each.encoding, **each.attrs})
+        for name, each in dataset.variables.items()
+    }
 
 
 def _is_string_array(variable: Any) -> bool:

@@ -6,12 +6,16 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from mpidl.comm.context import Context, together
 from mpidl.config.load import guard_code
 from mpidl.data.opener.calling import opening_files
 from mpidl.data.opener.function import Opener, OpenerChoice
+from mpidl.data.schema.plan import OpenerPlan
 from mpidl.inference.predict import Predictor
 from mpidl.storage import SealFor, current_operation
+from mpidl.task import InputSpec
 
 
 class ModelOpener:
@@ -20,9 +24,7 @@ class ModelOpener:
     def __init__(
         self, predictor: Predictor, context: Context | None, choice: OpenerChoice | None = None
     ) -> None:
-        spec = predictor.spec
-        plan = spec.step_data.plan if spec.step_data else spec.plan
-        self._stored = plan.opener if plan else None
+        self._stored = predictor.spec.opener
         self._context = context
         self._choice = choice or OpenerChoice()
         self._opener: Opener | None = None
@@ -45,3 +47,10 @@ class ModelOpener:
             with guard_code(current_operation().security):
                 self._opener = self._choice.load(self._stored, self._context)
         return opening_files(paths, self._opener, self._context, out, seal_for)
+
+
+def without_opener_code(spec: InputSpec) -> InputSpec:
+    """Return a built-in task's spec for a server's clients, with only the function's name."""
+    if spec.plan is None or (opener := spec.plan.opener) is None:
+        return spec
+    return replace(spec, plan=replace(spec.plan, opener=OpenerPlan(opener.name, opener.sha256)))

@@ -17,11 +17,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.formats import detect_format, open_source
+from mpidl.data.opener.function import describe_expected_input
 from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.errors import DataError, MpidlError, PlatformError
 from mpidl.files import reading
 from mpidl.files.decoding import decode_json
 from mpidl.inference.inputs.samples import open_raw
+from mpidl.log import logger
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.tensors import BYTES, NAMES, TensorSpec
 from mpidl.task import TASKS, InputSpec, Task
@@ -79,6 +81,8 @@ def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
     may_be_plain = path.suffix in READERS
     try:
         task = _task_of(model)
+        if task.spec.opener:
+            logger.notice(describe_expected_input(task.spec.opener))
         may_be_plain |= path.suffix == ".csv" and not any(f.columns for f in task.spec.features)
         samples = open_raw([path], task, aligns=False)  # responses have no coordinates
         return fit_inputs(samples.read(0, len(samples)), model, path)

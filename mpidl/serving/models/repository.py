@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from mpidl.data.admission import DataAccess
+from mpidl.data.opener.function import describe_expected_input
 from mpidl.errors import MpidlError, SecurityError, wrap
 from mpidl.files.decoding import decode_json
 from mpidl.generation.text import BYTES, Coder
@@ -321,6 +322,8 @@ class Repository:
             coder = await self._read_files(self._open_coder, name, load, about, spec)
             table = await self._read_files(open_table_input, spec)
             undo.pop_all()
+        if spec and spec.opener:
+            logger.notice(f"{name!r}: {describe_expected_input(spec.opener)}")
         if about.origin == "signature":
             logger.notice(
                 f"the dtypes and shapes of {name!r} are unknown. For clients that read its "

@@ -25,6 +25,7 @@ from mpidl.generation.completion import GenerationEngine
 from mpidl.generation.engine import BLOCK
 from mpidl.generation.text import model_eos_tokens
 from mpidl.inference.inputs.ids import Columns
+from mpidl.inference.inputs.opener import without_opener_code
 from mpidl.inference.model_group import ModelGroup
 from mpidl.inference.outputs import Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
@@ -298,7 +299,9 @@ class ServedModel:
             0,
             () if ids else tuple(map(_outlier_scale, predictor.spec.features)),
             msgspec.json.encode(
-                predictor.spec.with_grids(predictor.spec.grids, MAX_SENT_VALUES)
+                without_opener_code(predictor.spec).with_grids(
+                    predictor.spec.grids, MAX_SENT_VALUES
+                )
             ).decode(),
             model_eos_tokens(predictor.config.model),
         )

@@ -35,3 +35,19 @@ def test_a_forecast_beats_its_baselines(terminal, data, index, net, config, comm
     errors = abs(forecast[0] - expected) / float(truth.std("time").mean())
     # Persistence errs by 1.1. The model cannot know what enters at the western edge in each step.
     assert errors[0].mean() < 0.2 and errors.mean() < 0.5
+
+
+@checks("docs/guide/data.md", data="from xarray import Dataset", reader="def columns(")
+@checks("docs/guide/data.md", commands="--open readers.py", shown="168 samples", grid=".unstack()")
+def test_columns_return_to_their_grid(terminal, data, reader, commands, shown, grid):
+    xarray = pytest.importorskip("xarray")
+    terminal.python(data)
+    terminal.save("readers.py", reader)
+    output = terminal.run(commands)
+    terminal.assert_shown(shown, output)
+    assert "warning" not in output
+    assert "(5, 4, 6, 7)" in terminal.python(grid)
+    truth = xarray.load_dataset(terminal.folder / "wrfout_3").QRAIN
+    rain = xarray.load_dataset(terminal.folder / "rain.nc").value
+    rain = rain.set_index(sample=["Time", "south_north", "west_east"]).unstack()
+    assert abs(rain - truth).mean() < 0.2 * truth.std()

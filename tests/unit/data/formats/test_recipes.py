@@ -17,14 +17,16 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.comm.context import init
 from mpidl.data.formats import open_source
-from mpidl.data.formats.recipes import RECIPES, RECIPES_PAGE, FormatRecipe
+from mpidl.data.formats.recipes import RECIPES, FormatRecipe
+from mpidl.data.sources.questions import RECIPES_PAGE
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.paths import ROOT
+from tests.support.data.opened import read_all
 from tests.support.raising import raises
 
 PAGE = (ROOT / RECIPES_PAGE).read_text()
-SECTIONS = {section.split()[0]: section for section in PAGE.split("\n## ")}
+SECTIONS = {section.splitlines()[0]: section for section in PAGE.split("\n## ")}
 VALUES = np.random.default_rng(0).integers(0, 100, (4, 6, 5))
 LABELS = np.array([0, 0, 1, 1])
 Written = tuple[Path, list[str], dict[str, Any]]  # the input, further --arg values, the fields
@@ -47,8 +49,8 @@ def write_grib(folder: Path) -> Written:
                 eccodes.codes_set_key_vals(message, keys)
                 eccodes.codes_set_values(message, VALUES[day].ravel() + float(level))
                 eccodes.codes_write(message, file)
-    fields = VALUES[..., None] + 850
-    return path, ["shortName=t", "level=850"], {"x": fields[:-1], "y": fields[1:]}
+    fields = VALUES + 850
+    return path, [], {"u_past": fields[:-1, None], "u": fields[1:]}
 
 
 def write_nifti(folder: Path) -> Written:
@@ -153,6 +155,7 @@ def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: FormatR
         for given in (path, path.parents[1]):
             with raises(DataError, match=recipe.name, file=path) as caught:
                 open_source([given])
+            assert "--open" in caught.value.remedy
             assert f"{RECIPES_PAGE}#{recipe.name.lower()}" in caught.value.remedy
 
 
@@ -175,19 +178,127 @@ def check_recipe(name: str, folder: str) -> None:
     path, more, fields = WRITERS[name][1](raw)
     with raises(DataError, match=name):
         open_source([path])
-    (code,) = re.findall(r"```python\n(.*?)```", SECTIONS[name], re.DOTALL)
+    arguments = [word for pair in more for word in ("--arg", pair)]
+    if "class " not in (code := read_recipe(name)):
+        check_function(name, str(path / "*/*" if path.is_dir() else path), arguments, fields)
+        return
     Path("data.py").write_text(code)
-    dataset = ["data.py:" + re.findall(r"class (\w+):", code)[0]]
-    dataset += [word for pair in (f"path={path}", *more) for word in ("--arg", pair)]
-    commands = [["shard", *dataset, "--shards", "1", "--out", "data"]]
-    if name in ("NIfTI", "h5ad"):  # one recipe for class folders, and one for a single file
-        Path("run.toml").write_text(
-            '[data]\ntrain = "data"\n[model]\nname = "mlp"\nhidden = [4]\n'
-            '[train]\nepochs = 1\nglobal_batch = 4\noutput = "run"\n'
-        )
-        commands += [["train", "run.toml"], ["predict", "run", *dataset, "--out", "p.csv"]]
-    for command in commands:
-        assert main(command) == 0
+    dataset = ["data.py:" + re.findall(r"class (\w+):", code)[0], "--arg", f"path={path}"]
+    assert main(["shard", *dataset, "--shards", "1", "--out", "data"]) == 0
     with h5py.File("data/shard-00000.h5") as shard:
         for field, truth in fields.items():
             np.testing.assert_array_equal(shard[field][...], truth)
+
+
+def read_recipe(name):
+    (code,) = re.findall(r"```python\n(.*?)```", SECTIONS[name], re.DOTALL)
+    return code
+
+
+def check_function(name, files, arguments, fields):
+    Path("readers.py").write_text(code := read_recipe(name))
+    options = "".join(re.findall(r"Options: `(.*)`", SECTIONS[name])).split()
+    options += ["--open", "readers.py:" + re.findall(r"def (\w+)", code)[0], *arguments]
+    assert main(["shard", files, *options, "--out", "data"]) == 0
+    stored = read_all("data")
+    for field, truth in fields.items():
+        np.testing.assert_array_equal(stored[field], np.float32(truth))
+    assert main(["init", "data"]) == 0
+    assert main(["train", "run.toml", "--set", "train.epochs=1", "--set", "train.output=run"]) == 0
+    assert (
+        main(["predict", "run", "new.csv" if Path("new.csv").exists() else files, "--out", "p.h5"])
+        == 0
+    )
+
+
+def write_columns():
+    import xarray
+
+    axes = ("Time", "bottom_top", "south_north", "west_east")
+    t = VALUES.reshape(2, 2, 6, 5) + 0.5
+    fields = {"T": (axes, t), "QRAIN": (axes, -t), "PSFC": (axes[:1] + axes[2:], t[:, 0])}
+    xarray.Dataset(fields).to_netcdf("wrfout", engine="scipy")
+    return "wrfout", {"QRAIN": -np.moveaxis(t, 1, -1).reshape(-1, 2), "PSFC": t[:, 0].ravel()}
+
+
+def write_blocks():
+    fields = VALUES[:, :, :4] + 0.5
+    places = [(i, j, 0) for i in (1, 0) for j in (0, 2, 1)]
+    for step, field in enumerate(fields):
+        with h5py.File(f"{3 - step}.athdf", "w") as file:
+            file["prim"] = [[[field[2 * j : 2 * j + 2, 2 * i : 2 * i + 2]] for i, j, _ in places]]
+            file["LogicalLocations"] = places
+            file.attrs["Time"] = step / 4
+    return "*.athdf", {"rho": fields[1:]}
+
+
+def write_exodus():
+    import xarray
+
+    fields = {f"vals_nod_var{n}": (("time_step", "num_nodes"), VALUES[n] + 0.5) for n in (1, 2)}
+    fields["name_nod_var"] = ("num_nod_var", np.array([b"strain\0x", b"stress"]))
+    xarray.Dataset(fields).to_netcdf("out.e", engine="scipy")
+    return "out.e", {"strain": VALUES[1].ravel() + 0.5, "stress": VALUES[2].ravel() + 0.5}
+
+
+def write_particles():
+    for step, name in enumerate(("before.h5", "after.h5")):
+        ids = np.random.default_rng(step).permutation(30)
+        with h5py.File(name, "w") as file:
+            file[f"data/{step}/particles/beam/id"] = ids
+            file[f"data/{step}/particles/beam/position/x"] = VALUES[step].ravel()[ids] + 0.5
+    return "before.h5", {"x": VALUES[0].ravel() + 0.5, "x_label": VALUES[1].ravel() + 0.5}
+
+
+def write_horizons():
+    level = VALUES.ravel() + 0.5
+    np.savetxt("a.csv", level, header="level", comments="")
+    past = np.c_[level[:-3], level[1:-2]][..., None]
+    return "a.csv", {"features": past, "label": np.c_[level[2:-1], level[3:]]}
+
+
+def write_spectra():
+    rows = VALUES.reshape(-1, 5)
+    np.savetxt("a.csv", rows, "%d", ",", header="angle,nm400,nm550,nm700,width", comments="")
+    Path("new.csv").write_text("width,angle\n1,2\n")
+    return "a.csv", {"x": rows[:, ::4], "spectrum": rows[:, 1:4]}
+
+
+def write_dates():
+    days = np.arange(6, 367, 30)
+    Path("a.csv").write_text("date,load\n" + "".join(f"2024-{day:03},{day}.5\n" for day in days))
+    angle = 2 * np.pi * days / 365.25
+    return "a.csv", {"features": np.c_[np.sin(angle), np.cos(angle)], "label": days + 0.5}
+
+
+def write_masks():
+    from PIL import Image
+
+    classes = np.random.default_rng(0).integers(0, 3, (4, 8, 8))
+    pixels = np.uint8([(0, 0, 0), (255, 0, 0), (0, 0, 255)])[classes]
+    for folder in ("images", "masks"):
+        Path(folder).mkdir()
+        for number, image in enumerate(pixels):
+            Image.fromarray(image).save(f"{folder}/{number}.png")
+    return "images/*", {"image": pixels, "mask": classes}
+
+
+LAYOUTS = {
+    "Columns of a grid": write_columns,
+    "Mesh blocks": write_blocks,
+    "Exodus names": write_exodus,
+    "Sorted particles": write_particles,
+    "Several future steps": write_horizons,
+    "A range of label columns": write_spectra,
+    "Dates": write_dates,
+    "Masks in color": write_masks,
+}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", [name for name in [*SECTIONS][1:] if name not in WRITERS])
+def test_recipe_of_a_layout(name, tmp_path, monkeypatch):
+    pytest.importorskip("xarray")
+    monkeypatch.chdir(tmp_path)
+    files, fields = LAYOUTS[name]()
+    check_function(name, files, [], fields)
