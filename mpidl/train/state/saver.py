@@ -55,6 +55,7 @@ from mpidl.optim import RunState, Stateful
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
 from mpidl.train.assemble import Parts
+from mpidl.train.history import store_opener
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.optimization.build import Rates
@@ -238,6 +239,7 @@ class Saver:
                 write_copies(code, output / "code")
 
         self.context.on_root(begin, f"preparing {output}")
+        store_opener(self.spec, config, self.context)
         stale_snapshots.clear()
 
     # --- resuming ---

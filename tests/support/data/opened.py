@@ -94,7 +94,7 @@ def write_datasets(rng, folder):
     options = _pick(rng, "--label v", "--label kind", "--feature u --feature area --label name")
     if has_windows:
         options = "--feature u --label u --frames 2 --ahead 1"
-    options += " --missing mean" * bool(has_gaps) + _pick(rng, "", " --sel lat=-30:60")
+    options += " --missing mean" * bool(has_gaps) + _pick(rng, "", " --sel lat=60,0,-30")
     return sorted(files), f"{options} {_draw_split(rng, files)}"
 
 
