@@ -93,7 +93,7 @@ def gather_fields(spec: InputSpec, fields: Sequence[FieldSpec], batch: object) -
             takes = [column.name for column in list_columns(spec, fields)][:MAX_LISTED]
             remedy = f"give the columns {', '.join(takes)}"
             raise DataError(f"the column {lacking!r} is missing", column=lacking, remedy=remedy)
-        parts = {}
+        parts: Arrays = {}
         for name, group in groups.items():
             parts |= _read_column(spec, name, as_samples(given[name], name), group)
         arrays[field.name] = _stack(columns, [parts[column.name] for column in columns])
@@ -168,7 +168,7 @@ def locate_outputs(task: Task, shape: tuple[int, ...]) -> dict[str, Indices]:
             names = list(map(str, range(shape[-1])))
         return {name: numbers[..., position] for position, name in enumerate(names)}
     variables = task.locate_variables()
-    places = {}
+    places: dict[str, Indices] = {}
     for variable in variables:
         part = numbers
         if len(variables) > 1:  # they are joined along the channels

@@ -17,6 +17,7 @@ SETTINGS = {
     "data.test": "test_data test_dataset test_file",
     "data.feature": "features inputs data.input data.x",
     "data.label": "labels label_names target targets data.y",
+    "data.log": "log_transform log_scale log1p logarithm",
     "data.balance": "oversample class_balance weighted_sampler",
     "data.epoch_samples": "steps_per_epoch limit_train_batches",
     "data.workers": "workers num_workers dataloader_num_workers",

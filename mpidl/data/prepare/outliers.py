@@ -177,7 +177,7 @@ def _find_outliers(field: Field, measures: _Measures, decades: Exact) -> NDArray
 def _is_heavy_tail(ratios: Exact, numbers: Indices) -> bool:
     """Return whether large samples look like rare events, such as an ignition or heavy rain.
 
-    Their sizes continue those of the others, and they recur or subside, unlike a divergence.
+    No gap separates their sizes from the usual sizes, and they recur or subside.
 
     Args:
         ratios: The size of each sample relative to the usual one.

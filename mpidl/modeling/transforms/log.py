@@ -148,7 +148,7 @@ def _expand_request(listed: Sequence[_Channels], request: Mapping[str, float]) -
     if unknown := [name for name in request if name not in known]:
         what = f"{LOG} names {unknown[0]!r}, which is no normalized input or target of real numbers"
         raise ConfigError(what, setting=LOG, remedy=nearest(unknown[0], known))
-    thresholds = {}
+    thresholds: dict[str, float] = {}
     for name in sorted(request, key=lambda name: -len(known[name])):
         thresholds |= dict.fromkeys(known[name], request[name])
     return thresholds

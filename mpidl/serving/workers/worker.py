@@ -265,6 +265,7 @@ class ServedModel:
             origin=origin,
         )
 
+    @np.errstate(over="ignore")  # zeros may be far outside the range of a logarithmic model
     def _describe_arrays(self, load: Load) -> Loaded:
         predictor = self.predictor
         self.outputs = choose_outputs(load.outputs, predictor)

@@ -58,13 +58,26 @@ def name_output(surrogate):
     return "value" if surrogate.task.spec.task == "regression" else "probability"
 
 
+def choose_inputs(surrogate):
+    """Return the stored inputs, unless the routes would center them in different precisions.
+
+    Without transforms, `load_model` joins float32 and float64 fields before it subtracts their
+    means. The other routes round the mean of a float32 field like its values.
+    """
+    is_mixed = len({x.dtype for x in surrogate.raw.values()}) > 1
+    return (
+        surrogate.cast("f8") if is_mixed and not surrogate.task.spec.transforms else surrogate.raw
+    )
+
+
 def check_predict(surrogate):
-    """Predict for the source file, of which the training samples are a part."""
-    file = "a.csv" if Path("a.csv").exists() else "train.npz"
+    x = choose_inputs(surrogate)
+    np.savez("new.npz", **x)
+    file = "a.csv" if Path("a.csv").exists() else "new.npz"
     command(f"predict {surrogate.path} {file} --out predicted.npz")
-    expected = surrogate.loaded(surrogate.raw)
+    expected = surrogate.loaded(x)
     actual = np.load("predicted.npz")[name_output(surrogate)]
-    if file == "a.csv":  # the split has chosen rows
+    if file == "a.csv":  # the training samples are some of its rows
         ratios = abs(actual - expected[:, None]) / (abs(expected[:, None]) + 1e-30)
         actual = actual[ratios.reshape(len(expected), len(actual), -1).sum(axis=2).argmin(axis=1)]
     surrogate.assert_close(actual, expected)
@@ -90,7 +103,8 @@ def check_server(surrogate, context):
 
 def check_onnx(surrogate):
     onnxruntime = pytest.importorskip("onnxruntime")
-    command(f"export {surrogate.path} net.onnx")
+    option = "" if choose_inputs(surrogate) is surrogate.raw else "--input-dtype float64"
+    command(f"export {surrogate.path} net.onnx {option}")
     session = onnxruntime.InferenceSession("net.onnx")
     dtypes = {each.name: "f8" if "double" in each.type else "f4" for each in session.get_inputs()}
     x = {name: values.astype(dtypes[name]) for name, values in surrogate.raw.items()}
@@ -102,7 +116,7 @@ def check_to_torch(surrogate):
     import torch
 
     module = mpidl.load(surrogate.path).to_torch()
-    for x in (surrogate.raw, surrogate.cast("f8"), surrogate.cast("f4")):
+    for x in (choose_inputs(surrogate), surrogate.cast("f8"), surrogate.cast("f4")):
         actual = module(*map(torch.tensor, x.values())).detach()
         assert actual.dtype == torch.float32
         surrogate.assert_close(actual.numpy(), surrogate.loaded(x), "float32")

@@ -13,6 +13,7 @@ from mpidl.checkpoint import read_checkpoint
 from mpidl.data.schema.decades import MANY_DECADES, count_decades
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights.safetensors import read_preprocessing
+from mpidl.task.device import score_outputs
 from mpidl.task.metrics import Metric
 from tests.support.raising import raises
 from tests.support.training.outcome import (
@@ -173,6 +174,28 @@ def test_fit_chooses_the_scale_only_with_its_defaults(rng, defaults, has_log):
     assert bool(run.predictor.spec.fitted.log) == has_log
     tuned = run.fit(x[:50] / 7, x[:50, 0], epochs=1, output="tuned", verbose=False)
     assert tuned.predictor.spec.fitted.log == run.predictor.spec.fitted.log
+
+
+def test_fit_takes_the_name_of_a_target_column(rng):
+    frame = pytest.importorskip("pandas").DataFrame(rng.random((40, 3)), columns=[*"abc"])
+    mpidl.fit(frame, ["b", "c"], epochs=1, data={"log": {"c": 1e-4}}, output="run", verbose=False)
+    assert load_spec().target.fields[0].log.thresholds == (0, 1e-4)
+
+
+@pytest.mark.ci
+def test_a_gpu_gives_the_same_metrics_and_predictions(rng, gpu_ops):
+    train_case(rng, "table")
+    task = mpidl.load("run").predictor.task
+    outputs = rng.normal(0, 300, (40, 2)).astype("f4")  # some have the wrong sign
+    result = nn.LossResult(np.zeros(1), 40, np.zeros(1), 1, None)
+    sums = np.zeros((2, task.sums))
+    for row, ops in zip(sums, (mpidl.create_ops("numpy"), gpu_ops), strict=True):
+        task.add(row, score_outputs(task, ops, ops.to_device(outputs), result, read("validation")))
+    np.testing.assert_allclose(*sums)
+    x = read("validation")["features"][:2]
+    expected = mpidl.load_model("run", "numpy")(x)[:, 0]
+    rate = mpidl.load_model("run", gpu_ops)(gpu_ops.to_device(x), by_name=True)["rate"]
+    np.testing.assert_allclose(gpu_ops.to_host(rate), expected, rtol=1e-4)
 
 
 def test_only_values_that_fill_many_decades_count(rng):
