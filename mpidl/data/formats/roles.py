@@ -67,6 +67,10 @@ def with_user_plan(source: Source, specified: ReadingPlan) -> Source:
         by = tuple(name for name in series.by if name in PLACE_NAMES)
         keeps_order = by == series.by and _has_trained_clock(source, series)
         keeps_order = keeps_order or (series.order == (NAME_CLOCK,) and has_named_steps(source))
+        if specified.opener and all(
+            _has_column(source, n) for n in {*series.by, *series.order} - {*by}
+        ):
+            by, keeps_order = series.by, True  # the function gives new files the same variables
         series = SeriesPlan(by, series.order if keeps_order else ())
     if series is not None:
         source = _without_dropped_times(source, specified)

@@ -179,6 +179,9 @@ def _spool_result(value: Any, path: Path, origin: str, spool: ArraySpool) -> _Sp
         )
     try:
         converted = _convert(kind, value)
+    except DataError as error:
+        what = f"the result of {origin} {error.what}"
+        raise DataError(what, file=path, column=error.column, remedy=error.remedy) from None
     except Exception as error:  # lazy arrays run their library's code only now
         raise DataError(
             f"the result of {origin} cannot be read: {explain(error)}",

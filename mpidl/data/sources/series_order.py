@@ -265,9 +265,33 @@ def order_steps(source: Source, where: str) -> Steps:
         return steps
     if any(isinstance(note, WarningText) for note in steps.notes):
         return steps
-    return replace(
-        steps, notes=(*steps.notes, *warn_of_name_order(source, steps.rows, steps.stops))
-    )
+    warnings = _warn_of_unused_time(source, steps)
+    warnings = warnings or warn_of_name_order(source, steps.rows, steps.stops)
+    return replace(steps, notes=(*steps.notes, *warnings))
+
+
+def _warn_of_unused_time(source: Source, steps: Steps) -> list[WarningText]:
+    """Return a warning if a coordinate or field such as "Time" contradicts the order of steps."""
+    if source.places is None or steps.plan.within:
+        return []
+    for name in (*source.places.coordinates, *source.fields):
+        is_dropped = (source.plan or OPEN).array(name).kind == "drop"
+        if is_dropped or not (name == "t" or name.lower().startswith("time")):
+            continue
+        with suppress(KeyError, DataError):
+            column = source.places.column
+            if column is None or column(name).dtype.kind not in "iuf":
+                continue
+            times = read_keys(source, name)
+            times = times if steps.rows is None else times[steps.rows]
+            if not np.isin(np.flatnonzero(times[1:] <= times[:-1]) + 1, steps.stops).all():
+                text = (
+                    f"{name!r} does not increase from step to step; if it is the time, add "
+                    f"{write_option('--read', name, 'time')}, and --read NAME=series for each "
+                    "coordinate that identifies a series"
+                )
+                return [WarningText(text)]
+    return []
 
 
 def _sort_steps(source: Source, where: str) -> Steps:

@@ -24,7 +24,7 @@ from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.manifest import STATE, load_manifest
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.grids.aligning import align_others, align_with_model
-from mpidl.data.sources.layout.origins import describe_origins
+from mpidl.data.sources.layout.origins import describe_origins, list_moving_coordinates
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import (
     ORIGINS,
@@ -444,6 +444,7 @@ def _add_origins(work: ChunkWork, source: Source, spec: InputSpec) -> None:
     spans = spec.spans_long_steps
     work.references = {n: m["reference"] for n, m in source.metadata.items() if "reference" in m}
     work.read_origins = lambda: _with_grids(describe_origins(source, spans), work, source.fields)
+    work.moving_coordinates = list_moving_coordinates(source)
     if places := source.places:
         work.hides_origins = places.blocks.files.length > 1 or places.windows is not None
 

@@ -320,7 +320,7 @@ class PredictionJob:
             references=work.references,
         )
         names_axes = has_default(self.predictor.config.defaults, "named_output_axes")
-        return replace(sources, keeps_axis_names=not names_axes)
+        return replace(sources, keeps_axis_names=not names_axes, moving=work.moving_coordinates)
 
     def _conclude(
         self,

@@ -16,6 +16,7 @@ import mpidl
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.grid import FieldGrid
+from mpidl.data.sources.layout.places import MovingCoordinate
 from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError, UnreadableError
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
@@ -100,6 +101,7 @@ class ChunkWork(ABC):
         read_origins: Returns where the samples come from, if that is known.
         grids: The grids of the data's fields, aligned with the model.
         hides_origins: Whether the sample number is not simply the row of one file.
+        moving_coordinates: The coordinates of a grid that differs between the samples.
         references: The `Field.reference` of each field, once the origins have been read.
         keeps_answers: Whether its stream stores the results of single samples.
         forecast_steps: The N of the output forecast:N, or 0.
@@ -115,6 +117,7 @@ class ChunkWork(ABC):
     prefetches = has_checksums = False
     read_origins: Callable[[], SampleOrigins | None] | None = None
     hides_origins = False
+    moving_coordinates: tuple[MovingCoordinate, ...] = ()
     references: Mapping[str, Reference] = {}
     grids: Mapping[str, FieldGrid] = MappingProxyType({})
     keeps_answers = False

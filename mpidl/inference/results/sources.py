@@ -21,7 +21,9 @@ from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.projection import GridMapping, read_grid_mapping
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import PackedArray, to_utf8
+from mpidl.data.sources.hdf5_attributes import dimension_names
 from mpidl.data.sources.layout.dates import EPOCH, advance_times
+from mpidl.data.sources.layout.places import MovingCoordinate
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.scales import NO_VARIABLE
 from mpidl.extras import load_extra
@@ -51,6 +53,7 @@ class SourceColumns:
         keeps_axis_names: Whether the dimensions that 0.8.0 has called NAME_axis_N keep that name.
         mappings: The dimensions and the grid mapping of each field of the data that has one.
         reserved: The names of other arrays, which the coordinates of the samples must avoid.
+        moving: The coordinates of the grid that may differ between the samples.
     """
 
     origins: SampleOrigins
@@ -63,6 +66,7 @@ class SourceColumns:
     keeps_axis_names: bool = False
     mappings: tuple[tuple[frozenset[str], GridMapping], ...] = ()
     reserved: frozenset[str] = frozenset()
+    moving: tuple[MovingCoordinate, ...] = ()
 
     @staticmethod
     def of(
@@ -188,6 +192,8 @@ class SourceColumns:
                     name: self.grids.guessed.without_new_names(name, g) for name, g in grids.items()
                 }
             self._attach_dimensions(file, grids, names)
+            for coordinate in self.moving:
+                _write_moving(file, coordinate, present, np.asarray(kept))
 
     def _write_times(self, file: Any, samples: Indices, taken: Collection[str]) -> list[str]:
         """Write the initial and the valid time of each forecast, and return their names."""
@@ -286,6 +292,34 @@ class SourceColumns:
             for name, calendar in calendars.items()
             if calendar and name in columns
         }
+
+
+def _write_moving(
+    file: Any, coordinate: MovingCoordinate, outputs: Sequence[str], samples: Indices
+) -> None:
+    """Write a coordinate for each sample, if an output has its dimensions and the grid lacks it."""
+    name = coordinate.name
+    sizes = {SAMPLE: len(samples), **coordinate.sizes}
+    owners = [
+        file[output]
+        for output in outputs
+        if sizes.items() <= set(zip(dimension_names(file[output]), file[output].shape, strict=True))
+    ]
+    if not (owners and name.isidentifier()) or name in file:
+        return
+    dtype = np.result_type(coordinate.read(0, 1), np.float32)
+    dataset = file.create_dataset(name, tuple(sizes.values()), dtype, track_times=False)
+    step = 1 + BLOCK_ROWS * len(samples) // dataset.size
+    for low in range(0, len(samples), step):
+        phases.note_progress()
+        rows = samples[low : low + step]
+        dataset[low : low + step] = coordinate.read(rows[0], rows[-1] + 1)[rows - rows[0]]
+    dataset.attrs.update(coordinate.attributes)
+    _hide_invalid_time_units(dataset)
+    for axis, dimension in enumerate(sizes):
+        dataset.dims[axis].attach_scale(file[dimension])
+    for owner in owners:
+        owner.attrs["coordinates"] += f" {name}"
 
 
 def _to_dates(seconds: NDArray[Any], calendar: str, *, as_text: bool) -> NDArray[Any]:

@@ -192,7 +192,7 @@ def _count_common(parts: Sequence[Sequence[str]]) -> int:
 def _with_rows(source: Source, order: Indices) -> Source:
     """Return a source whose sample i is sample order[i], also in place."""
     assert source.places is not None
-    places = replace(source.places, blocks=source.places.blocks.reordered(order))
+    places = replace(source.places, blocks=source.places.blocks.reordered(order), moving=())
     if (column := places.column) is not None:
         places = replace(places, column=lambda name: column(name)[order])
     if read_times := places.times:

@@ -20,7 +20,12 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
 from mpidl.data.sources.layout.dates import EPOCH, read_clock
 from mpidl.data.sources.layout.gaps_up_to_0_9 import guess_gaps
-from mpidl.data.sources.layout.places import SourcePlaces, WindowPlaces, is_id_name
+from mpidl.data.sources.layout.places import (
+    MovingCoordinate,
+    SourcePlaces,
+    WindowPlaces,
+    is_id_name,
+)
 from mpidl.data.sources.layout.skipped_steps import SKIP, select_missing_rows
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, read_values
@@ -110,6 +115,14 @@ def describe_origins(
         groups=None if places.groups is None else IntSequence.of(places.groups[source.numbers]),
         sample_coordinates=_read_coordinates(places, source.numbers),
     )
+
+
+def list_moving_coordinates(source: Source) -> tuple[MovingCoordinate, ...]:
+    """Return the moving coordinates by sample. A forecast has none, since its grid is unknown."""
+    places = source.places
+    if places is None or places.windows or (source.plan or OPEN).picks:
+        return ()
+    return places.moving if source.numbers is None else ()
 
 
 def _read_coordinates(places: SourcePlaces, numbers: Indices | None) -> dict[str, SampleCoordinate]:

@@ -55,6 +55,21 @@ class WindowPlaces:
 
 
 @dataclass(frozen=True)
+class MovingCoordinate:
+    """A coordinate of the grid that each row has for itself, such as XLAT in a moving WRF nest.
+
+    Attributes:
+        sizes: The dimensions of one row.
+        read: Returns the values of the rows [start, stop).
+    """
+
+    name: str
+    sizes: Mapping[str, int]
+    attributes: Mapping[str, str]
+    read: Callable[[int, int], NDArray[Any]]
+
+
+@dataclass(frozen=True)
 class SourcePlaces:
     """The files and ids of a source. Selecting samples does not change it.
 
@@ -70,6 +85,7 @@ class SourcePlaces:
         groups: The group of each source number, if `grouped_by` is set.
         find_infinity: Returns the error for a field's first infinite cell in a table, or None.
         coordinates: The attributes of each coordinate with one value per row, by name.
+        moving: The coordinates with several values per row. Datasets do not store them.
     """
 
     blocks: SampleBlocks
@@ -84,6 +100,7 @@ class SourcePlaces:
     groups: Indices | None = None
     find_infinity: Callable[[str], DataError | None] | None = None
     coordinates: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    moving: tuple[MovingCoordinate, ...] = ()
 
     def codes(self, name: str, numbers: Indices) -> Indices:
         """Return an integer for the file, group, row or trajectory of some source numbers."""

@@ -118,3 +118,16 @@ def test_a_refused_layout_names_the_function(shell, files):
     with h5py.File("a.h5", "w") as file:
         file.update(np.load("a.npz"))
     assert "--open readers.py" in shell(f"shard {files} --out data", fails=True)
+
+
+def test_predictions_have_the_times_and_positions_of_a_moving_grid(shell, rng):
+    u, v, lat = ((("Time", "south_north", "west_east"), a) for a in rng.random((3, 20, 4, 5)))
+    times = ("Time", np.arange(20) * 7.5, {"units": "minutes since 2005-08-28"})
+    variables = {"T2": u, "Q2": v, "ZS": ("soil", [0.1, 0.4])}
+    xarray.Dataset(variables, {"XLAT": lat, "XTIME": times}).to_netcdf("wrfout", engine="scipy")
+    shell("shard wrfout --feature T2 --label Q2 --out data")
+    shell(f"train {configure(Path.cwd())}")
+    assert "ZS" not in shell("predict run wrfout --out p.nc")
+    actual, expected = xarray.load_dataset("p.nc").value_Q2, xarray.load_dataset("wrfout")
+    np.testing.assert_array_equal(actual.XLAT, expected.XLAT)
+    np.testing.assert_array_equal(actual.XTIME, expected.XTIME)

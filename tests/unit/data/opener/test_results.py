@@ -8,6 +8,7 @@ import pytest
 from mpidl.data.opener.conversion import convert_dataset
 from mpidl.data.opener.spool import CHUNK_BYTES, open_spool
 from mpidl.errors import DataError
+from tests.support.commands import configure
 from tests.support.data.opened import read_all
 from tests.support.raising import raises
 
@@ -90,6 +91,28 @@ def test_an_existing_output_is_reported_before_the_function_runs(shell):
 def test_files_with_different_variables_are_merged(shell):
     shard(shell, "return {'abc'[n]: x}", "--label c")
     np.testing.assert_equal(read_all("data"), dict(zip("abc", X.reshape(3, 4), strict=True)))
+
+
+@pytest.mark.parametrize(
+    ("line", "options"),
+    [
+        ("return grid.assign_coords(time=-n)", "--read time=time"),
+        ("return {'x': x[:1], 'time': [-n]}", "--read time=time"),
+        (
+            "return grid.expand_dims(Time=[-n]).stack(sample=('Time', 'j', 'i'))",
+            "--read Time=time --read j=series --read i=series",
+        ),
+    ],
+)
+def test_a_time_that_does_not_order_the_steps(shell, line, options):
+    windows = "--feature x --label x --frames 1 --ahead 1 --overwrite"
+    assert options.split()[1] in shard(shell, line, windows)
+    shard(shell, line, f"{windows} {options}")
+    stored = read_all("data")
+    np.testing.assert_array_equal(stored["x_past"].ravel() - 10, stored["x"].ravel())
+    shell(f"train {configure(Path.cwd())} --set train.global_batch=2")
+    assert "does not increase" not in shell("predict run 0 1 2 --out p.npz")
+    assert set(np.load("p.npz")["source_time"]) == {-1, 0, 1}
 
 
 def test_an_outdated_encoding_does_not_round_values():
