@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
@@ -19,8 +20,8 @@ from mpidl.task.spec import CUSTOM, InputSpec
 from mpidl.train.assemble import Parts
 
 
-def check_split_of_weights(config: Config) -> None:
-    """Warn if `model.weights` may have been trained on the held-out samples. On one rank."""
+def check_run_of_weights(config: Config) -> None:
+    """Warn if the run of `model.weights` had another split or activation. On one rank."""
     path = Path(config.model.weights or "")
     if path.suffix == SUFFIX:
         from mpidl.modeling.history.splits import warn_of_new_split
@@ -28,6 +29,17 @@ def check_split_of_weights(config: Config) -> None:
         with open_checkpoint(path) as file:
             meta = read_meta(file, path)
         warn_of_new_split(meta, path, config.data.held_out.values())
+        _warn_of_other_activation(meta.config.get("model", {}), config.model.to_tree())
+
+
+def _warn_of_other_activation(stored: Mapping[str, object], model: Mapping[str, object]) -> None:
+    """Warn of the one option of `mlp` that does not change the shapes of its weights."""
+    before, now = (section.get("activation", "relu") for section in (stored, model))
+    if stored.get("name") == model["name"] == "mlp" and before != now:
+        logger.routed_warning(
+            f"model.weights was trained with the activation {before!r}, but this run has {now!r}; "
+            f'set model.activation = "{before}" to start from that model'
+        )
 
 
 def store_opener(spec: InputSpec, config: Config, context: Context) -> None:
