@@ -95,7 +95,7 @@ nav:
   - "Reference: inference":
       - "Predict, evaluate, generate and quantize": reference/prediction.md
       - "The generation engine": reference/generation.md
-      - "Export: PyTorch, safetensors and ONNX": reference/export.md
+      - "Export: PyTorch, safetensors, ONNX, C and Fortran": reference/export.md
       - "Fine-tuning and transfer learning": reference/fine-tuning.md
       - "Serving: OpenAI's API, REST and gRPC": reference/serving.md
       - "Server protocols and errors": reference/server.md

@@ -40,15 +40,18 @@ class AffineStep(NamedTuple):
 ChainStep = MatmulStep | AffineStep | Nonlinearity
 
 
-def list_steps(model: nn.Model, *, folds: bool) -> list[ChainStep]:
+def list_steps(model: nn.Model, *, folds: bool, gives_logits: bool = False) -> list[ChainStep]:
     """Return the steps of a model's inference pass. Weights are views of its parameters.
 
     Args:
         folds: Also accept batch norms and a rearrangement of the inputs, by folding them into new
             arrays. Such steps round differently, and do not follow changes of the parameters.
+        gives_logits: A softmax follows, so a final log-softmax has no effect and is dropped.
     """
     leading = list(takewhile(_only_rearranges, model.layers)) if folds else []
     layers = list(_unnest(model.layers[len(leading) :]))
+    if gives_logits and layers and type(last := layers[-1]) is nn.Softmax and last.log:
+        layers.pop()
     shape = model._shapes_between_layers[len(leading)]
     steps: list[ChainStep] = []
     for layer in layers:

@@ -32,11 +32,13 @@ NAMES = [
     "w" * 80,
 ]
 MODULE = """
+import torch
 from torch import nn
 
 class Net(nn.Sequential):
     def __init__(self, outputs):
         super().__init__(nn.Flatten(), nn.LazyLinear(7), {middle}, nn.Linear(7, outputs))
+        self.to(torch.{dtype})
 """
 MIDDLES = (
     "nn.Tanh()",
@@ -173,7 +175,7 @@ def draw_surrogate(seed, *, is_module=False):
         hidden = rng.choice([3, 16, 41, 72], rng.integers(1, 3)).tolist()
         model = {"name": "mlp", "hidden": hidden, "activation": pick(rng, list(ACTIVATIONS))}
         if is_module:
-            Path("net.py").write_text(MODULE.format(middle=pick(rng, MIDDLES)))
+            Path("net.py").write_text(MODULE.format(middle=pick(rng, MIDDLES), dtype=dtype))
             model = {"name": "net.py:Net"}
         train(**sections, model=model, optim={"lr": 0.02}, train={"precision": dtype})
     # The best checkpoint may be the linear path alone, which would hide the layers.

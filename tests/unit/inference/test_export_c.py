@@ -88,6 +88,14 @@ def test_every_layer(dtype, rng):
     np.testing.assert_allclose(results.jacobian[:-1], expected, rtol=0, atol=tolerance)
 
 
+def test_a_classifier_that_ends_in_a_log_softmax(rng):
+    model = save([nn.Dense(4), nn.Softmax(log=True)]).model
+    mpidl.save_model("model.h5", model, loss=nn.CrossEntropy(model.ops))
+    command("export model.h5 net.c")
+    x = rng.normal(size=(2, 3))
+    np.testing.assert_allclose(call_from_c(x).predictions[0], np.exp(model.forward(x)[0]), 1e-5)
+
+
 def read_header(path="net.h"):
     """Return the identifier, the index and the name of each input and output."""
     rows = re.findall(r"(\w+) = (\d+), /\* (.*) \*/", Path(path).read_text())
@@ -205,7 +213,7 @@ class Net(torch.nn.Module):
         self.first, self.last = torch.nn.Linear(3, 5), torch.nn.Linear(5, 1)
 
     def forward(self, a, b):
-        return self.last(torch.{}(self.first(torch.cat([b, a], 1))))
+        return self.last(torch.{}(self.first(torch.cat([b, a], 1)))){}
 """
 
 
@@ -216,7 +224,7 @@ def test_a_module_with_two_inputs(kernels, rng):
     x = rng.normal(5, 2, (24, 3)).astype("f4")
     fields = {"a": x[:, :2], "b": x[:, 2]}
     shard_arrays(fields | {"y": x[:, 0] ** 2}, 16, "--feature a --feature b --label y")
-    Path("net.py").write_text(TWO_INPUTS.format("tanh"))
+    Path("net.py").write_text(TWO_INPUTS.format("tanh", "[:, 0]" if kernels == "pytorch" else ""))
     train(model={"name": "net.py:Net", "kernels": kernels})
     command("export run net.c --input-dtype float32")
     expected = mpidl.load_model("run")(fields)
@@ -230,7 +238,7 @@ def test_a_module_that_does_not_convert(rng, capsys):
     shard_arrays(
         {"a": x[:, :2], "b": x[:, 2], "y": x[:, 0]}, 16, "--feature a --feature b --label y"
     )
-    Path("net.py").write_text(TWO_INPUTS.format("sin"))
+    Path("net.py").write_text(TWO_INPUTS.format("sin", ""))
     train(model={"name": "net.py:Net"})
     assert main(["export", "run", "net.c"]) == 1
     assert re.search(r"operation sin(?s:.*)ONNX", capsys.readouterr().err)

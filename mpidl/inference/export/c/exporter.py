@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
 from pathlib import Path
 
 from mpidl.errors import ConfigError
@@ -15,8 +14,6 @@ from mpidl.inference.export.c.verify import verify_source
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.predict import Predictor
 from mpidl.modeling.units import UnitConverter
-from mpidl.models.weights.module import find_module_source, refresh_module
-from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
 from mpidl.storage import choose_protection, write_output
 
@@ -74,31 +71,12 @@ def _describe(predictor: Predictor) -> DenseChain:
     if count > MAX_PARAMETERS:
         raise NotAChainError(f"it has {count:,} parameters (limit: {MAX_PARAMETERS:,})")
     if model.layers[0].kind == TORCH:
-        model = _convert_module(model)
-    chain = describe_chain(units, list_steps(model, folds=True))
+        from mpidl.inference.export.c.module import convert_for_c
+
+        model = convert_for_c(model)
+    steps = list_steps(model, folds=True, gives_logits=units.spec.task == "classification")
+    chain = describe_chain(units, steps)
     if (stack := plan_stack(chain)[1]) > MAX_STACK_BYTES:
         sizes = f"{stack / 1024:,.1f} KiB of stack (limit: {MAX_STACK_BYTES >> 10} KiB)"
         raise NotAChainError(f"its inputs and layers need {sizes}")
     return chain
-
-
-def _convert_module(model: Model) -> Model:
-    """Return a PyTorch module as mpidl's layers, in its own dtype."""
-    from mpidl.nn.torch.convert.check import check_agreement
-    from mpidl.nn.torch.convert.conversion import Conversion, make_model
-
-    if (source := find_module_source(model)) is None:
-        raise NotAChainError("it mixes a PyTorch module with other layers")
-    module = refresh_module(model)
-    title = type(module).__name__
-    shape = model.input_shape
-    # Tracing needs trainable float32 parameters. The weights come from the module itself.
-    traced = deepcopy(module).float().requires_grad_()
-    try:
-        conversion = Conversion(
-            traced, shape, title, synchronized=False, arguments=source.arguments
-        )
-        check_agreement(conversion, traced, shape, title)
-        return make_model(conversion.make(), module, shape, model.ops, dtype=model.parameters.dtype)
-    except ConfigError as error:
-        raise NotAChainError(f"its module does not convert: {error.what}") from None
