@@ -101,7 +101,9 @@ def unpacked(tmp_path_factory):
 
 
 def open_stored_file(path, run):
-    if path.name == "manifest.json":
+    if path.match("sources/edited/manifest.json"):  # a shard was edited, and place/edited reads it
+        assert load_manifest(path.parent)
+    elif path.name == "manifest.json":
         with Reader(path.parent) as reader:
             assert reader.read([(0, len(reader))]).keys() == reader.fields.keys()
     elif path.name == "origins.bin":
