@@ -96,7 +96,8 @@ void *mpidl_find_packed(const packing_key *key, size_t bytes, int *is_packed);
 #define ALWAYS_INLINE static inline __attribute__((always_inline))
 #define NEVER_INLINE static __attribute__((noinline))
 
-#if defined(__AVX512F__)
+/* With MPIDL_WIDE_VECTORS, tests run the tiles of AVX-512 on any processor. */
+#if defined(__AVX512F__) || defined(MPIDL_WIDE_VECTORS)
 #define VECTOR_BYTES 64
 /* 14 x 2 accumulators + 2 vectors of weights + 1 broadcast <= 32 registers  */
 #define TILE_ROWS 14

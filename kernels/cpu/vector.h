@@ -20,9 +20,9 @@ ALWAYS_INLINE __m256i NAME(first_lanes)(long count) {
 /* Load the first `count` >= 1 lanes, at most all of them. The other lanes are zero. */
 ALWAYS_INLINE VEC NAME(load)(const REAL *from, long count) {
     if (count >= LANES) return *(const VEC *)from;
-#if VECTOR_BYTES == 64
+#if defined(__AVX512F__)
     return (VEC)_mm512_maskz_loadu_ps((__mmask16)((1u << count * (REAL_BYTES / 4)) - 1), from);
-#elif defined(__AVX2__)
+#elif defined(__AVX2__) && VECTOR_BYTES == 32
     return (VEC)_mm256_maskload_ps((const float *)from, NAME(first_lanes)(count));
 #else
     VEC value = {0};
@@ -39,9 +39,9 @@ ALWAYS_INLINE void NAME(store)(REAL *to, VEC value, long count) {
         *(VEC *)to = value;
         return;
     }
-#if VECTOR_BYTES == 64
+#if defined(__AVX512F__)
     _mm512_mask_storeu_ps(to, (__mmask16)((1u << count * (REAL_BYTES / 4)) - 1), (__m512)value);
-#elif defined(__AVX2__)
+#elif defined(__AVX2__) && VECTOR_BYTES == 32
     _mm256_maskstore_ps((float *)to, NAME(first_lanes)(count), (__m256)value);
 #else
 #pragma GCC unroll 8
@@ -63,7 +63,7 @@ ALWAYS_INLINE void NAME(copy_row)(REAL *to, const REAL *from, long count) {
     __builtin_prefetch((address) + STRIP * (cols) + 2048 / REAL_BYTES, 0, 2)
 
 /* Keep the compiler from reloading a vector for each of its uses. */
-#if defined(__AVX__)
+#if defined(__AVX__) && !defined(MPIDL_WIDE_VECTORS)
 #define KEEP_IN_REGISTER(vector) __asm__("" : "+v"(vector))
 #else
 #define KEEP_IN_REGISTER(vector) (void)(vector)

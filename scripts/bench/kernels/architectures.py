@@ -2,8 +2,8 @@
 
     python scripts/bench/kernels/architectures.py train|infer [MODEL]... [--threads 1 2]
 
-mpidl converts each module with `from_torch`. It trains with the step of `mpidl train` and its
-default number of micro-batches, while PyTorch makes one pass. See `families.py` for the method.
+mpidl converts each module with `from_torch`. It trains with the step of `mpidl train` in one
+pass, as under today's defaults and as in PyTorch. See `families.py` for the method.
 
 To limit mpidl and PyTorch to AVX2, set MPIDL_CPU_LEVEL=v3, ATEN_CPU_CAPABILITY=avx2,
 ONEDNN_MAX_CPU_ISA=AVX2 and MKL_ENABLE_INSTRUCTIONS=AVX2.
@@ -30,6 +30,7 @@ from mpidl.nn import CrossEntropy
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.observe.table import markdown_table
 from mpidl.optim import Adam
+from mpidl.options.unset import Unset
 from mpidl.sync import AllReduce
 from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, TrainingStep
 
@@ -40,8 +41,9 @@ def training_step(contest: Contest) -> Step:
     """Return a function that runs one `TrainingStep` with default settings."""
     model = contest.model
     context = init()
-    has_batch_norm = any(layer.has_batch_statistics for layer in model.walk())
-    count = 1 if has_batch_norm else int(TrainConfig().micro_batches)
+    count = TrainConfig().micro_batches
+    if count is Unset.MICRO_BATCHES:  # today's defaults then make one pass
+        count = 1
     strategy = AllReduce(model.parameters, context)
     optimizer = Adam(model.parameters, model.ops)
     options = StepOptions(micro_batches=count, graphs="auto")
