@@ -72,8 +72,9 @@ def choose_inputs(surrogate):
 
 def check_predict(surrogate):
     x = choose_inputs(surrogate)
-    np.savez("new.npz", **x)
-    file = "a.csv" if Path("a.csv").exists() else "new.npz"
+    if x is not surrogate.raw:
+        np.savez("train.npz", **x)
+    file = "a.csv" if Path("a.csv").exists() else "train.npz"
     command(f"predict {surrogate.path} {file} --out predicted.npz")
     expected = surrogate.loaded(x)
     actual = np.load("predicted.npz")[name_output(surrogate)]
