@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.opener.file import CONVERTED, STACKED, ResultKind
+from mpidl.data.opener.file import ResultKind
 from mpidl.data.sources.layout.dates import EPOCH
+from mpidl.data.sources.variables import CONVERTED, STACKED
 from mpidl.extras import load_extra
 
 if TYPE_CHECKING:

@@ -12,9 +12,6 @@ from mpidl.errors import DataError
 from mpidl.usercode.python_state import list_names
 
 ResultKind = Literal["Dataset", "DataFrame", "dict"]
-# Keys in the `encoding` of a converted Dataset: a flag, and the dimensions with a stacked index
-CONVERTED = "converted"
-STACKED = "stacked"
 
 
 @dataclass(frozen=True)

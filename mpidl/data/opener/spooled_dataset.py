@@ -13,8 +13,8 @@ from xarray.core import indexing
 
 from mpidl.comm import codec
 from mpidl.data.opener.conversion import assemble_dataset
-from mpidl.data.opener.file import STACKED
 from mpidl.data.opener.spool import ArraySpool, SpooledArray
+from mpidl.data.sources.variables import STACKED
 
 
 class _VariableHeader(msgspec.Struct, array_like=True):
@@ -31,7 +31,7 @@ class _DatasetHeader(msgspec.Struct, array_like=True):
     stacked: list[str]
 
 
-class _LazyValues(BackendArray):
+class _LazyValues(BackendArray):  # type: ignore[misc]
     """The values of a variable, behind xarray's interface for backends."""
 
     def __init__(self, spool: ArraySpool, array: SpooledArray) -> None:

@@ -182,7 +182,7 @@ def _narrow(values: Indices) -> NDArray[Any]:
 def _find_runs(values: Indices) -> Iterator[tuple[int, int, int]]:
     """Yield (first, count, stride) for each run of evenly spaced numbers."""
     strides = np.diff(values)
-    changes = np.append(np.flatnonzero(np.diff(strides)) + 1, len(strides))
+    changes = np.append(np.flatnonzero(strides[1:] != strides[:-1]) + 1, len(strides))
     start = 0
     while start < len(strides):
         last = int(changes[changes.searchsorted(start, "right")])

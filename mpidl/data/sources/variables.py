@@ -15,7 +15,6 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.opener.file import STACKED
 from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
 from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
@@ -97,6 +96,9 @@ _AGREE = ("units", "standard_name", "cell_methods", "grid_mapping", "calendar", 
 _GLOBAL = ("crs", "projection")
 _REFERENCE = ("calendar", "positive", "crs")
 _SHOWN = 8  # names in a note
+# Keys in the `encoding` of a Dataset of --open: a flag, and the dimensions with a stacked index
+CONVERTED = "converted"
+STACKED = "stacked"
 
 
 class VariableOptions(Section, frozen=True):

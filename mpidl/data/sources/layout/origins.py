@@ -128,19 +128,27 @@ def list_moving_coordinates(source: Source) -> tuple[MovingCoordinate, ...]:
 def _read_coordinates(places: SourcePlaces, numbers: Indices | None) -> dict[str, SampleCoordinate]:
     """Return the readable coordinates of the samples, with dates as seconds since 1970."""
     coordinates = {}
-    for name, stored in places.coordinates.items():
-        assert places.column is not None and places.times is not None
-        attributes: dict[Any, str] = dict(stored)
+    for name in places.coordinates:
         with suppress(KeyError), ignoring_all_but_outages(MpidlError):
-            values = places.column(name)
-            if values.dtype.kind in "biuf":
-                values, calendar = places.times(name)
-                attributes |= {"units": EPOCH, "calendar": calendar} if calendar else {}
-            elif not all(map(_is_short_string, values.tolist())):
-                continue
-            values = values if numbers is None else values[places.rows_of(numbers)]
-            coordinates[name] = SampleCoordinate(pack_column(values), attributes)
+            coordinates[name] = _read_sample_coordinate(places, name, numbers)
     return coordinates
+
+
+def _read_sample_coordinate(
+    places: SourcePlaces, name: str, numbers: Indices | None
+) -> SampleCoordinate:
+    """Return one coordinate; raise `KeyError` if a file lacks it, or if it holds long strings."""
+    assert places.column is not None and places.times is not None
+    attributes: dict[Any, str] = dict(places.coordinates[name])
+    if places.column(name).dtype.kind in "biuf":
+        values, calendar = places.times(name)
+        attributes |= {"units": EPOCH, "calendar": calendar} if calendar else {}
+    else:
+        values = places.column(name)
+        if not all(map(_is_short_string, values.tolist())):
+            raise KeyError(name)
+    values = values if numbers is None else values[places.rows_of(numbers)]
+    return SampleCoordinate(pack_column(values), attributes)
 
 
 def _read_ids(places: SourcePlaces, numbers: Indices | None) -> dict[str, PackedColumn]:
