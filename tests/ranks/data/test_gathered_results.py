@@ -32,7 +32,7 @@ def folder(tmp_path_factory):
             np.savetxt("table.csv", table, "%g", ",", header="a,b,label", comments="")
             np.savez("field.npz", x=field, y=field**2)
             Path("text.txt").write_text("the quick brown fox " * 60)
-            Path("prompts.txt").write_text("".join(f"{number} fox\n" for number in range(100)))
+            Path("prompts.txt").write_text("".join(f"{number} fox\n" for number in range(400)))
         context.barrier()
         for source, model in {
             "table.csv --label label": {"name": "mlp", "hidden": [6]},
@@ -105,6 +105,6 @@ def test_metrics(run_twice, context, name, metric):
 
 
 def test_printed_completions(run_twice, context):
-    results = run_twice("generate text --prompts prompts.txt --max-tokens 3")
+    results = run_twice("generate text --prompts prompts.txt --max-tokens 2")
     if context.is_root:
-        assert len(results[0]["texts"]) == 100 and results[1]["texts"] == results[0]["texts"]
+        assert len(results[0]["texts"]) == 400 and results[1]["texts"] == results[0]["texts"]
