@@ -135,7 +135,7 @@ def _has_plain_passes(units: UnitConverter) -> bool:
         is_bound = getattr(layer, "ops", None) is model.ops and layer.parameters is parameters
         if not (is_bound and layer.needs_input_gradient):
             return False
-    return not any(map(_is_patched, [model, *model.walk()]))
+    return not (_is_patched(model) or any(map(_is_patched, model.walk())))
 
 
 def _is_patched(part: nn.Model | nn.Layer) -> bool:
@@ -160,8 +160,7 @@ def _list_guards(model: nn.Model) -> Iterator[tuple[object, object]]:
         yield (part, "__class__"), type(part)
         if isinstance(part, Composite) and isinstance(part.parts, list):
             yield part.parts, tuple(part.parts)
-    for kind in set(map(type, parts)):
-        yield (kind, "forward"), kind.forward
+    yield from {((type(part), "forward"), type(part).forward) for part in parts}
     for name in ("storage", "state"):
         yield (model.parameters, name), getattr(model.parameters, name)
 

@@ -81,7 +81,7 @@ class DenseChain:
         skip: The skip path, which applies to each of `points` equal parts of the features.
     """
 
-    dtype: np.dtype[np.floating]
+    dtype: np.dtype[np.generic]
     inputs: ChainInputs
     features: int
     is_table: bool
@@ -221,7 +221,7 @@ def _describe_normalization(
     return ChainInputs(scaled, center, 1 / std, std)
 
 
-def _find_center(scale: Scale, dtype: np.dtype[np.floating]) -> ArrayLike:
+def _find_center(scale: Scale, dtype: np.dtype[np.generic]) -> ArrayLike:
     """Return what `Scale.apply` subtracts, to the last bit."""
     if dtype == np.float64 or scale.scales is not None:
         return scale._numbers[0]

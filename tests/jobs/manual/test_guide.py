@@ -137,7 +137,7 @@ def test_a_larger_batch_raises_the_learning_rate(terminal, command):
 @pytest.mark.slow
 @pytest.mark.usefixtures("plants")
 @shows(INFERENCE, "species_predicted", "['fir'", "[0 2]", '"outputs"')
-@checks(INFERENCE, predict="--join", load="mpidl.load", export="mpidl export")
+@checks(INFERENCE, predict="--join", load="mpidl.load", export="export runs/plants")
 @checks(INFERENCE, runtime="onnxruntime", serve="mpidl serve", query="curl")
 def test_using_a_model(terminal, predict, load, export, runtime, serve, query):
     terminal.prepare("train run.toml")
