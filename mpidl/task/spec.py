@@ -370,6 +370,8 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     def fill_gaps(self, field: FieldSpec, arrays: Arrays) -> NDArray[Any]:
         """Return a field of a batch after `data.forward_fill`, if that applies to it."""
         samples: NDArray[Any] = arrays[field.name]
+        if field.imputed_as == "float64":  # like `FieldSpec.impute`, so that all routes agree
+            samples = samples.astype(np.float64, copy=False)
         if not (self.fitted.fills_forward and is_cut(field)):
             return samples
         return fill_forward(samples, find_imputed(samples, field.fill_values))
