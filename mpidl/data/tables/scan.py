@@ -173,6 +173,8 @@ def scan_columns(
                 profile.add_texts(cells, next(distinct), place, column.gaps)
             else:
                 profile.add_typed(cells, place, column.gaps, comma=file.comma)
+            if not profile.whole and column.specified.kind not in ("word", "class"):
+                profile.counted = False  # the distinct values of a continuous label are not needed
             if not keep or column.name not in kept:
                 continue
             if is_text(cells.type) and not arrow.types.is_dictionary(cells.type):

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.cli.main import main
+from mpidl.data.opener.spool import SpooledArray, open_spool
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.storage.described.origins_file import load_origins
@@ -94,3 +95,12 @@ def test_ranks_divide_the_files_and_fail_together(context, folder, capsys):
     assert ("4.out" in message and "readers.py, line 6" in message) == context.is_root
     if context.is_root:
         assert [path.name for path in folder.iterdir() if path.is_dir()] == ["good"]
+
+
+@pytest.mark.ranks(3)
+def test_each_rank_reads_the_encrypted_arrays_of_all(context, folder):
+    with open_spool(folder / "out", context, encrypts=True) as spool:
+        place = spool.write("u", np.arange(context.rank))
+        arrays = [spool.read(each) for each in context.allgather_object(place, SpooledArray)]
+        context.barrier()
+    np.testing.assert_equal(arrays, [np.arange(rank) for rank in range(context.size)])
