@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpidl.checkpoint.file.loader import load_newest, load_snapshot
+from mpidl.checkpoint.file.loader import Streamed, load_newest, load_snapshot
 from mpidl.checkpoint.retention import list_checkpoints, retain, set_aside_later
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm.context import Context
@@ -108,7 +108,7 @@ def load_for_loop(
     context: Context,
     *,
     is_file: bool,
-    streamed: bool = False,
+    streamed: Streamed = False,
     complete: Callable[[Path, Snapshot], None] = lambda path, snapshot: None,
 ) -> tuple[Path, Snapshot]:
     """Load a checkpoint file, or the newest intact one of a directory. Collective.

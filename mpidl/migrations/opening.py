@@ -71,7 +71,7 @@ FORMATS = {
     "rank state": Format(
         "`mpidl-rank-*.bin` of the callbacks for Trainers", {1: "0.5.0", 2: "0.6.0"}
     ),
-    "node snapshot": Format("the files of `checkpoint.memory_steps`", {1: "0.2.0"}),
+    "node snapshot": Format("the files of `checkpoint.memory_steps`", {1: "0.2.0", 2: "0.13.0"}),
     "journal": Format("`*.partial.parts/journal-*` of an unfinished batch job", {1: "0.5.0"}),
     "launch record": Format(
         "`config.json`, `checkpoints.json` and `ending.json` of a script's run", {1: "0.5.0"}

@@ -41,7 +41,7 @@ from mpidl.torch.resume.loop import LoopAction, ResumableLoop
 from mpidl.torch.resume.position import EpochPosition, Epochs, SizedIterator
 from mpidl.torch.resume.variables import LoopVariables
 from mpidl.torch.resume.verification import LoopVerification, NanWatch, saving_with_fingerprint
-from mpidl.torch.resume.writer import CommitWriter, join_commits
+from mpidl.torch.resume.writer import CommitWriter, fits_safely, join_commits
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
 from mpidl.usercode.python_state import list_names
@@ -414,7 +414,13 @@ class State:
 
     def _load_newest(self) -> None:
         context = self._context
-        path, snapshot = loops.load_for_loop(self._folder, context, is_file=False, streamed=True)
+
+        def must_read_twice(share: int, total: int) -> bool:
+            return not fits_safely(share + total, context)  # `fetch` allocates up to the total
+
+        path, snapshot = loops.load_for_loop(
+            self._folder, context, is_file=False, streamed=must_read_twice
+        )
         if ckpt.TORCH not in snapshot.meta.own:
             raise CheckpointError(
                 "was not written by a loop with mpidl.torch.State",

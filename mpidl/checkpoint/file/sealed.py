@@ -1,6 +1,7 @@
 """Writes encrypted checkpoints: the ranks send their pieces to rank 0, which writes the file.
 
-Only rank 0 needs to know the recipients, and no other rank gets the file key.
+Each rank hashes its own pieces. Only rank 0 needs to know the recipients, and no other rank gets
+the file key.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.checkpoint.file.format import PartChecksum, compute_digest
-from mpidl.checkpoint.file.layout import add_meta, create, cut_blocks
+from mpidl.checkpoint.file.format import PartChecksum
+from mpidl.checkpoint.file.layout import add_meta, compute_checksums, create, cut_blocks
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Snapshot
+from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.files import sync
@@ -33,7 +35,12 @@ def write_sealed_checkpoint(
     Raises:
         MpidlError: The file could not be written; on all ranks.
     """
-    file, parts = None, list[PartChecksum]()
+    blocks = list(cut_blocks(snapshot.pieces))
+    with context.fail_together(f"writing {partial}"):
+        local = [block.part for block in compute_checksums(blocks)]
+    by_rank = objects.gather_to_root(context.comm, local, list[PartChecksum])
+    parts = [part for theirs in by_rank for part in theirs]
+    file = None
     with context.fail_together(f"creating {partial}"):
         if context.is_root:
             file = create(partial, snapshot.datasets, protection)
@@ -41,10 +48,10 @@ def write_sealed_checkpoint(
         with context.fail_together(f"writing {partial}"):
             failed: Exception | None = None
             # Keep receiving after an error, because the other ranks are blocked in Send.
-            for piece in _gather(snapshot, context):
+            for piece in _gather(blocks, by_rank, snapshot, context):
                 try:
                     if failed is None:
-                        parts.append(_write_piece(file, piece))
+                        _write_piece(file, piece)
                 except Exception as error:
                     failed = error
             if failed is not None:
@@ -61,24 +68,25 @@ def write_sealed_checkpoint(
     return parts
 
 
-def _write_piece(file: Any, piece: ArrayPiece) -> PartChecksum:
+def _write_piece(file: Any, piece: ArrayPiece) -> None:
     file[piece.dataset][piece.start : piece.stop] = piece.values
     hdf5.check_written(file)
-    return PartChecksum(piece.dataset, piece.start, piece.stop, compute_digest(piece.values))
 
 
-def _gather(snapshot: Snapshot, context: Context) -> Iterator[ArrayPiece]:
+def _gather(
+    blocks: list[ArrayPiece],
+    by_rank: list[list[PartChecksum]],
+    snapshot: Snapshot,
+    context: Context,
+) -> Iterator[ArrayPiece]:
     """Yield the blocks of all ranks on rank 0, and nothing on the other ranks. Collective."""
-    blocks = list(cut_blocks(snapshot.pieces))
-    ranges = [(block.dataset, block.start, block.stop) for block in blocks]
-    every = context.allgather_object(ranges, list[tuple[str, int, int]])
     if not context.is_root:
         for block in blocks:
             context.comm.Send(block.values.view(np.uint8), dest=0)
         return
     yield from blocks
-    for rank, theirs in enumerate(every[1:], 1):
-        for name, start, stop in theirs:
-            values = np.empty(stop - start, snapshot.datasets[name].dtype)
+    for rank, theirs in enumerate(by_rank[1:], 1):
+        for part in theirs:
+            values = np.empty(part.stop - part.start, snapshot.datasets[part.dataset].dtype)
             context.comm.Recv(values.view(np.uint8), source=rank)
-            yield ArrayPiece(name, start, values)
+            yield ArrayPiece(part.dataset, part.start, values)

@@ -21,18 +21,21 @@ from pathlib import Path
 import numpy as np
 
 from mpidl.checkpoint.file.reader import damaged
-from mpidl.checkpoint.snapshot.pieces import Contents, Snapshot
+from mpidl.checkpoint.snapshot.pieces import WINDOW, Contents, Snapshot
 from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, find_holders, load_complete
 from mpidl.collectives.shared import FOLDER
 from mpidl.comm import objects
 from mpidl.comm.context import Context
+from mpidl.data.storage.arrays.hash_tree import hash_blocks
+from mpidl.data.storage.locations import Bytes
 from mpidl.errors import CollectiveError, ConfigError
 from mpidl.files import is_own, node_folder, partial_path
 from mpidl.files.threads import OptionalThread
 from mpidl.log import logger
 
-MAGIC = b"mpidlNF1"
-HEAD = struct.Struct("<8sQ32s")  # magic, length of the contents, SHA-256 of all that follows
+MAGIC = b"mpidlNF2"
+FORMER_MAGIC = b"mpidlNF1"
+HEAD = struct.Struct("<8sQ32s")  # magic, length of the contents, checksum of all that follows
 PREFIX = "mpidl-state-"
 SPARE = 32 << 20  # bytes of a node's memory that stay free: MPI needs some
 FORGOTTEN = 24 * 3600.0  # seconds after which what other runs have left is deleted
@@ -97,12 +100,10 @@ def write_snapshot(folder: Path, key: SnapshotKey, snapshot: Snapshot) -> None:
     if shutil.disk_usage(folder).free < memory.nbytes + SPARE:
         raise OSError(f"{folder} has no room for {memory.nbytes >> 20} MiB")
     packed = objects.pack(contents)
-    digest = hashlib.sha256(packed)
-    digest.update(memory.data)
     name = file_name(key)
     partial = partial_path(folder / f"{name}-{os.getpid()}")  # its partner may write it too
     with partial.open("wb") as file:
-        file.write(HEAD.pack(MAGIC, len(packed), digest.digest()))
+        file.write(HEAD.pack(MAGIC, len(packed), _compute_checksum(MAGIC, packed, memory)))
         file.write(packed)
         file.write(memory.data)
     partial.replace(folder / name)
@@ -117,21 +118,28 @@ def read_snapshot(path: Path) -> Snapshot:
     """
     with path.open("rb") as file:
         head, size = file.read(HEAD.size), os.fstat(file.fileno()).st_size
-        if len(head) < HEAD.size or not head.startswith(MAGIC):
+        if len(head) < HEAD.size or not head.startswith((MAGIC, FORMER_MAGIC)):
             raise damaged(path, "is not a snapshot of an mpidl run")
-        _, length, expected = HEAD.unpack(head)
+        magic, length, expected = HEAD.unpack(head)
         if length > size - HEAD.size:
             raise damaged(path, "is cut short")
         packed = file.read(length)
         memory = np.fromfile(file, np.uint8)
-    digest = hashlib.sha256(packed)
-    digest.update(memory.data)
-    if digest.digest() != expected:
+    if _compute_checksum(magic, packed, memory) != expected:
         raise damaged(path, "its checksum is wrong")
     try:
         return Snapshot.unpack(objects.unpack(packed, Contents), memory)
     except CollectiveError as error:
         raise damaged(path, "was written by another version of mpidl") from error
+
+
+def _compute_checksum(magic: bytes, contents: bytes, memory: Bytes) -> bytes:
+    """Return the SHA-256 of the contents, and of the data (version 1) or their blocks' digests."""
+    digest = hashlib.sha256(contents)
+    for start in range(0, len(memory), WINDOW):
+        window = memory[start : start + WINDOW]
+        digest.update(window.data if magic == FORMER_MAGIC else hash_blocks(window))
+    return digest.digest()
 
 
 def file_name(key: SnapshotKey) -> str:

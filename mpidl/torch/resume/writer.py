@@ -44,6 +44,11 @@ def free_host_memory(local_ranks: int) -> int:
         return 0
 
 
+def fits_safely(size: int, context: Context) -> bool:
+    """Return whether each rank of this node can allocate `size` bytes, with room to spare."""
+    return size * context.local_size <= HEADROOM * free_host_memory(context.local_size)
+
+
 def join_commits() -> None:
     """Wait for the background writes of every `State` of this process."""
     for thread in threading.enumerate():
@@ -103,7 +108,7 @@ class CommitWriter:
     def _copy_if_possible(self, snapshot: Snapshot, context: Context) -> Snapshot | None:
         """Return a copy for a background write, unless any rank must write at once. Collective."""
         size = sum(piece.values.nbytes + ALIGNMENT for piece in snapshot.pieces)
-        fits = size * context.local_size <= HEADROOM * free_host_memory(context.local_size)
+        fits = fits_safely(size, context)
         is_large = sum(dataset.size for dataset in snapshot.datasets.values()) > SMALL
         has_threads = isinstance(context.comm, GlooCommunicator) or context.threads_allowed
         copy = None

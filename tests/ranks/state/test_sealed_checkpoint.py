@@ -55,17 +55,17 @@ def test_ranks_without_a_key_get_the_weights_that_they_want(folder: Path, contex
     np.testing.assert_array_equal(piece.values, np.arange(piece.start, piece.stop))
 
 
-@pytest.mark.parametrize("where", ["digest", "create"])
+@pytest.mark.parametrize("where", ["write", "create"])
 def test_an_error_on_the_first_rank_reaches_all(
     folder: Path, context: Any, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     """Also while the others send what is theirs: nobody waits for ever."""
     with monkeypatch.context() as patch:
-        if context.is_root and where == "digest":
-            patch.setattr("mpidl.checkpoint.file.sealed.compute_digest", lambda array: 1 / 0)
-        cause = "ZeroDivisionError" if where == "digest" else "nobody"
+        if context.is_root and where == "write":
+            patch.setattr("mpidl.checkpoint.file.sealed._write_piece", lambda *_: 1 / 0)
+        cause = "ZeroDivisionError" if where == "write" else "nobody"
         with raises(CheckpointError, cause, file=ckpt.checkpoint_path(folder / "run", 1)):
-            save(folder / "run", context, "alice" if where == "digest" else "nobody")
+            save(folder / "run", context, "alice" if where == "write" else "nobody")
     left = context.on_root(lambda: len([*(folder / "run").glob("*.h5*")]), "looking", int)
     assert left == 0
     assert is_sealed(save(folder / "run", context, "alice"))

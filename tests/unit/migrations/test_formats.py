@@ -54,7 +54,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         assert versions[-1] == version and versions == sorted(versions)
         if kind == "data set":
             del versions[versions.index(manifest.PLAIN_VERSION) : -1]  # read without a migration
-        elif kind == "writer record":
+        elif kind in ("writer record", "node snapshot"):
             del versions[:-1]
         assert [(kind, one) for one in versions[:-1]] == [key for key in STEPS if key[0] == kind]
 

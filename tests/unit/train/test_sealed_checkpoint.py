@@ -86,7 +86,7 @@ def test_nothing_is_left_of_one_that_could_not_be_written(
     tmp_path: Path, context: Any, keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save(tmp_path, 1, context, "alice")
-    monkeypatch.setattr("mpidl.checkpoint.file.sealed.compute_digest", lambda array: 1 / 0)
+    monkeypatch.setattr("mpidl.checkpoint.file.sealed._write_piece", lambda *_: 1 / 0)
     with pytest.raises(CheckpointError, match="ZeroDivisionError"):
         save(tmp_path, 2, context, "alice")
     monkeypatch.undo()
