@@ -1,7 +1,8 @@
 """Encrypt ("seal") datasets, checkpoints or other files for a set of recipients.
 
 Each file is replaced by its encrypted form, which all commands read transparently. The digests in a
-dataset's manifest stay valid because they cover the plaintext. Signature files are not encrypted.
+dataset's manifest stay valid because they cover the plaintext; shards that do not match them get a
+warning. Signature files are not encrypted.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class SealCommand(Command, frozen=True):
         """Encrypt the files, splitting them over the ranks. Collective."""
         from mpidl.cli.sealed_paths import UnfinishedDatasets, each_file, find_unfinished_datasets
         from mpidl.comm.context import init
+        from mpidl.data.storage.comparison import compare_before_sealing
         from mpidl.files import write_file
         from mpidl.security.sealing.files import seal_file
         from mpidl.security.sealing.keys import envelope_for
@@ -50,6 +52,7 @@ class SealCommand(Command, frozen=True):
                 lambda: unfinished.examine(find_unfinished_datasets(self.paths)),
                 "looking for files",
             )
+        damaged = compare_before_sealing(self.paths, init())
 
         def seal(path: Path, target: Path) -> bool:
             if is_sealed(path) and path == target:
@@ -67,7 +70,7 @@ class SealCommand(Command, frozen=True):
         sealed = [str(path) for path, changed in done if changed]
         if self.out is None:
             init().on_root(partial(self._report_plaintext, unfinished), "looking for files")
-        return {"sealed": sealed, "unchanged": len(done) - len(sealed)}
+        return {"sealed": sealed, "unchanged": len(done) - len(sealed), "damaged": damaged}
 
     def _report_plaintext(self, unfinished: UnfinishedDatasets) -> None:
         from mpidl.cli.sealed_paths import list_skipped_plaintext

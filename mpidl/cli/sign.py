@@ -36,8 +36,8 @@ class SignCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         signer = site_security().choose(self.identity).load_signer()
-        from mpidl.data.admission import report_rejected_files
         from mpidl.data.schema.manifest import report_unpublished
+        from mpidl.data.storage.comparison import compare_signed
         from mpidl.security.signing.files import sign, sign_with_subfolders
 
         report_unpublished(self.path)
@@ -45,11 +45,16 @@ class SignCommand(Command, frozen=True):
             written = sign_with_subfolders(self.path, splits, signer)
         else:
             written = sign(self.path, signer, self.out)
-        damaged = report_rejected_files(self.path)
+        compared = compare_signed(self.path)
         if not self.json:
             for path in (*map(signature_path, splits), written):
                 print(f"signed by {signer.name}: {path}")
-        return {"signature": str(written), "identity": signer.name, "damaged": damaged}
+        return {
+            "signature": str(written),
+            "identity": signer.name,
+            "damaged": compared.damaged,
+            "unverified": compared.unverified,
+        }
 
     def _choose_splits(self) -> list[Path]:
         """Return the splits to sign too, because a run verifies each of them by itself."""

@@ -29,21 +29,25 @@ class VerifyCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         trusted = site_security().choose(trusted=self.trusted).load_trusted()
-        from mpidl.data.admission import report_rejected_files, verify_originals
+        from mpidl.data.admission import verify_originals
+        from mpidl.data.storage.comparison import compare_signed
         from mpidl.security.signing.files import verify
 
         verified = verify(self.path, trusted, self.signature)
         verify_originals(self.path, verified.statement.digests)
-        damaged = report_rejected_files(self.path, verified.statement.digests)
+        compared = compare_signed(self.path, verified.statement.digests)
         files = len(verified.statement.predicate.resources)
         if not self.json:
-            state = "damaged before it was signed" if damaged else "intact"
+            state = "signature intact" if compared.unverified else "intact"
+            if compared.damaged:
+                state = "damaged before it was signed"
             print(f"{state}: {self.path}, {files} file(s), signed by {verified.signatory.name}")
         return {
             "path": str(self.path),
             "signatory": verified.signatory.name,
             "fingerprint": verified.signatory.fingerprint,
             "files": files,
-            "damaged": damaged,
+            "damaged": compared.damaged,
+            "unverified": compared.unverified,
             "digest": verified.statement.subject[0].digest["sha256"],
         }

@@ -36,6 +36,7 @@ BACK_REFERENCES = [
     ("data.schema.manifest", "data.schema.unpublished"),  # only for a dataset that is unfinished
     ("config.features", "config.load"),  # the type of the configuration that calls it
     ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
+    ("nn.assignments", "nn.parameters"),  # the type of the parameters that own it
     ("serving.access.rules", "serving.access.secured"),  # an implementation that needs cryptography
     ("train.callbacks.runner", "train.trainer"),  # callbacks see the whole run
 ]

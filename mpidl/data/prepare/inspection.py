@@ -19,7 +19,7 @@ from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.fields import infer_fields
 from mpidl.data.prepare.outline import FileOutline
 from mpidl.data.schema.field import Arrays, Field, to_storable
-from mpidl.data.schema.manifest import NAME
+from mpidl.data.schema.manifest import NAME, has_shard_digest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.moments import Moments
 from mpidl.data.schema.plan import ReadingPlan, Role
@@ -35,8 +35,10 @@ from mpidl.data.sources.hdf5_discovery import (
 from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.chunks import ChunkLayout
+from mpidl.data.storage.comparison import warn_of_damage
 from mpidl.data.storage.hdf5 import is_hdf5, open_file, trusted_dataset
-from mpidl.data.storage.reader import SurveyReader
+from mpidl.data.storage.reader import EAGER_BYTES, SurveyReader
+from mpidl.data.storage.verification import matches_manifest
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.files import reading
 from mpidl.log import logger, route_messages
@@ -280,6 +282,7 @@ def _is_hdf5(path: Path) -> bool:
 def _data_set(folder: Path) -> FieldGroup:
     reader = SurveyReader(folder, driver="posix", verify=False)
     reader.check_all_files()
+    _compare_if_small(reader)
     manifest = reader.manifest
     first = manifest.shards[0]
     layouts, slow = {}, {}
@@ -299,6 +302,17 @@ def _data_set(folder: Path) -> FieldGroup:
         return arrays | {name: with_nan(arrays[name], field.fill) for name, field in dense.items()}
 
     return FieldGroup(manifest.samples, manifest.fields, read, layouts, slow, files, manifest.plan)
+
+
+def _compare_if_small(reader: SurveyReader) -> None:
+    """Warn of shards that do not match their checksums, or say that they were not compared."""
+    listed = enumerate(reader.manifest.shards)
+    shards = {reader.path(index): shard for index, shard in listed if has_shard_digest(shard)}
+    if sum(shard.bytes for shard in shards.values()) > EAGER_BYTES:
+        logger.info("these values were not compared with their checksums; training compares them")
+        return
+    damaged = [str(path) for path, shard in shards.items() if not matches_manifest(path, shard)]
+    warn_of_damage(damaged, "restore them")
 
 
 def _has_too_many(outline: FileOutline) -> bool:

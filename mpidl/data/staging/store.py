@@ -22,7 +22,9 @@ import numpy as np
 
 from mpidl.data.schema.grids_file import GRIDS
 from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, NAME, Manifest, load_manifest
+from mpidl.data.schema.manifest_checksum import CHECKSUM, report_changed
 from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
+from mpidl.data.storage.signed import open_manifest
 from mpidl.data.storage.staged_copy import STATE, CopiedFile, CopyDescription, NodeCopy, copied_name
 from mpidl.errors import DataError, MpidlError, UnreadableError, os_remedy
 from mpidl.files import is_own, node_folder, reserve, write_file
@@ -69,7 +71,7 @@ def describe_original(place: str) -> Original:
         place = str(Path(place).absolute())
     source = open_file_source(place)
     small = {NAME: _read_small(source, NAME)}
-    for name in (SIGNATURE, GRIDS):
+    for name in (SIGNATURE, GRIDS, CHECKSUM):
         try:
             small[name] = _read_small(source, name)
         except UnreadableError:
@@ -112,10 +114,12 @@ def parse_small(place: str, small: dict[str, bytes]) -> Manifest:
         for name, content in small.items():
             (Path(folder) / name).write_bytes(content)
         try:
-            return load_manifest(folder)
+            manifest = open_manifest(Path(folder), small[NAME])[0]
         except DataError as error:
             url = f"{place}/{Path(error.file).name or NAME}"
             raise error.replace(where=url, file=url) from error
+        report_changed(Path(folder, NAME), small[NAME], manifest.samples, place)
+    return manifest
 
 
 GIB = 1 << 30

@@ -1,0 +1,56 @@
+"""Keeps the SHA-256 of a manifest in a file beside it, which `sha256sum -c` can read.
+
+A key in the manifest would make earlier releases reject it. Those releases append samples without
+updating this file, so it names the number of samples for which it holds. A flipped bit cannot pass
+for an append, because that number must agree with the shards.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from pathlib import Path
+
+from mpidl.errors import DataError
+from mpidl.files import read_limited
+from mpidl.log import logger
+from mpidl.storage import MAGIC
+
+CHECKSUM = "manifest.sha256"
+MAX_BYTES = 256
+_CONTENT = re.compile(rb"([0-9a-f]{64}) [ *]\S+\s*(?:# (\d+) samples\s*)?")
+_reported: set[tuple[str, str]] = set()  # a command opens its dataset many times
+
+
+def encode_checksum(name: str, content: bytes, samples: int) -> bytes:
+    """Return the content of the checksum file for a manifest with this file name and content."""
+    return f"{sha256(content).hexdigest()}  {name}\n# {samples} samples\n".encode()
+
+
+def report_changed(path: Path, stored: bytes, samples: int, place: str = "") -> bool:
+    """Return whether a manifest differs from its checksum, and warn once in this process if so.
+
+    Args:
+        path: The manifest's file, from which `stored` was read.
+        place: The name of its folder in the warning, if the file is a copy.
+    """
+    if stored.startswith(MAGIC):  # decryption has authenticated it
+        return False
+    try:
+        expected = _CONTENT.fullmatch(read_limited(path.with_name(CHECKSUM), MAX_BYTES))
+        if expected is None or (expected[2] and int(expected[2]) != samples):
+            return False
+        digest = sha256(stored).hexdigest()
+        # A writer may have replaced both files since the manifest was read.
+        if digest == expected[1].decode() or read_limited(path, len(stored)) != stored:
+            return False
+    except (OSError, DataError):
+        return False
+    place = place or str(path.parent.absolute())
+    if (place, digest) not in _reported:
+        _reported.add((place, digest))
+        logger.warning(
+            f"{place}/{path.name} has changed since it was written\n  what to do: if you have "
+            f"edited it, delete {CHECKSUM} beside it; otherwise it is damaged, so copy it again"
+        )
+    return True
