@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import re
 import shlex
@@ -235,3 +236,22 @@ def hidden(module: str) -> Iterator[None]:
         yield
     finally:
         _blocker.modules = before
+
+
+@contextmanager
+def freezing_imports(*, enabled: bool = True) -> Iterator[None]:
+    """Collect no garbage during a block, and never examine the objects that exist at its end.
+
+    Only commands may do this, before any code of the user has run: frozen cycles are not finalized.
+    """
+    if not enabled:
+        yield
+        return
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+        gc.freeze()
+    finally:
+        if was_enabled:
+            gc.enable()

@@ -7,7 +7,6 @@ their import, which takes seconds, only after rank 0 has finished its own.
 from __future__ import annotations
 
 import ast
-import gc
 import importlib
 import re
 import sys
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from mpidl.comm.context import Context
 from mpidl.config.load import list_strings, read_tree
+from mpidl.extras import freezing_imports
 from mpidl.usercode.code import SUFFIX
 from mpidl.usercode.execution import find_module
 
@@ -34,15 +34,8 @@ def import_torch_together(context: Context, path: Path | str, overrides: Sequenc
     decide = partial(starts_with_torch, Path(path), overrides)
     if not context.on_root(decide, "reading the configuration", bool) or "torch" in sys.modules:
         return
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        with suppress(Exception):  # the import in the user's file reports the error
-            importlib.import_module("torch")
-        gc.freeze()
-    finally:
-        if was_enabled:
-            gc.enable()
+    with freezing_imports(), suppress(Exception):  # the import in the user's file reports errors
+        importlib.import_module("torch")
 
 
 def starts_with_torch(path: Path, overrides: Sequence[str]) -> bool:

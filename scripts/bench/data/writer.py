@@ -117,6 +117,7 @@ APPENDERS: dict[str, Writer] = {
 }
 VARIANTS: dict[str, Writer] = {
     "`append`, `shared=True`": partial(with_mpidl, shared=True),
+    "the same with `file_sha256=False`": partial(with_mpidl, shared=True, file_sha256=False),
     f"{DIRECT}, a commit every 10 MiB": partial(with_mpidl, commits=True, direct=True),
     "h5py with early writeback": partial(with_h5py, early=True),
     "h5py with SHA-256 and statistics": partial(with_h5py, checks=True),

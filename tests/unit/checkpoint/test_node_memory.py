@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from pathlib import Path
 from typing import Any
@@ -90,3 +91,12 @@ def test_jobs_that_come_no_further_are_not_started_for_ever(tmp_path: Path) -> N
         note_attempt(tmp_path, 20)
     forget_attempts(tmp_path)
     note_attempt(tmp_path, -1)
+
+
+def test_a_snapshot_of_version_1_is_read(tmp_path: Path, context: Any) -> None:
+    keep(tmp_path / "states", context, 5)
+    path = tmp_path / "states" / file_name(SnapshotKey(5, 2, 0))
+    content = path.read_bytes()
+    rest = content[48:]
+    path.write_bytes(b"mpidlNF1" + content[8:16] + hashlib.sha256(rest).digest() + rest)
+    assert node_memory.read_snapshot(path).pieces[0].values.tolist() == [5] * 5000

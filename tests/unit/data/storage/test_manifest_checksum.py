@@ -1,0 +1,164 @@
+"""Changed manifests and shards are reported, and never called intact."""
+
+import hashlib
+import json
+
+import numpy as np
+import pytest
+
+from mpidl import data
+from mpidl.cli.main import main
+from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.staging.store import describe_original, parse_small
+from mpidl.data.storage.hdf5 import h5py
+from mpidl.errors import DataError
+from tests.support.security.keys import keys as keys
+
+X = np.random.default_rng(0).normal(size=(200, 4)).astype("float32")
+CHANGED = "manifest.json has changed"
+
+
+def write(folder, **options):
+    with data.ShardWriter(folder, **options) as writer:
+        writer.append(x=X, y=X[:, :1])
+    return folder
+
+
+def read(folder, **options):
+    with data.Reader(folder, **options) as reader:
+        return reader.read([(0, len(reader))])
+
+
+def edit_manifest(folder):
+    path = folder / "manifest.json"
+    path.write_text(json.dumps(json.loads(path.read_text())))
+
+
+def damage_shard(folder):
+    (shard,) = folder.glob("*.h5")
+    content = bytearray(shard.read_bytes())
+    content[content.index(X.tobytes())] ^= 1
+    shard.write_bytes(content)
+    return str(shard)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return write(tmp_path / "set")
+
+
+@pytest.fixture
+def run(capfd):
+    def run(*words):
+        capfd.readouterr()
+        assert main([*map(str, words)]) == 0
+        return capfd.readouterr()
+
+    return run
+
+
+@pytest.mark.parametrize("stride", [37, pytest.param(1, marks=pytest.mark.slow)])
+def test_no_flipped_bit_is_silent(folder, capfd, stride):
+    path = folder / "manifest.json"
+    intact = path.read_bytes()
+    for bit in range(0, 8 * len(intact), stride):
+        content = bytearray(intact)
+        content[bit // 8] ^= 1 << bit % 8
+        path.write_bytes(content)
+        try:
+            load_manifest(folder)
+        except DataError:
+            continue
+        assert CHANGED in capfd.readouterr().err
+
+
+def test_an_edit_warns_once_until_it_is_accepted(folder, capfd):
+    edit_manifest(folder)
+    read(folder)
+    read(folder)
+    assert capfd.readouterr().err.count(CHANGED) == 1
+    (folder / "manifest.sha256").unlink()
+    read(folder.rename(folder.with_name("accepted")))
+    assert not capfd.readouterr().err
+
+
+def test_a_remote_dataset_is_named_by_its_url(folder, capfd):
+    edit_manifest(folder)
+    parse_small("s3://bucket/set", describe_original(str(folder)).small)
+    assert f"s3://bucket/set/{CHANGED}" in capfd.readouterr().err
+
+
+def test_appending_renews_the_checksum_and_an_outdated_one_is_ignored(folder, capfd):
+    checksum = folder / "manifest.sha256"
+    before = checksum.read_text()
+    write(folder, append=True)
+    digest = hashlib.sha256((folder / "manifest.json").read_bytes()).hexdigest()
+    assert checksum.read_text().startswith(f"{digest}  manifest.json\n")
+    checksum.write_text(before)
+    read(folder)
+    assert CHANGED not in capfd.readouterr().err
+
+
+def test_appending_does_not_silently_adopt_a_changed_manifest(folder, capfd):
+    edit_manifest(folder)
+    write(folder, append=True)
+    assert CHANGED in capfd.readouterr().err
+
+
+def test_a_replaced_array_gives_its_new_values(folder, capfd):
+    with h5py.File(folder / "shard-00000.h5", "r+") as file:
+        del file["y"]
+        file["y"] = X[:, :1] + 100
+    assert np.array_equal(read(folder, verify=False)["y"], X[:, :1] + 100)
+    assert "have changed since they were written" in capfd.readouterr().err
+
+
+def test_look_compares_a_small_dataset_and_says_if_it_does_not(folder, run, monkeypatch):
+    assert "checksums" not in run("look", folder).err
+    assert damage_shard(folder) in run("look", folder).err
+    monkeypatch.setattr("mpidl.data.prepare.inspection.EAGER_BYTES", 0)
+    assert "not compared" in run("look", folder).err
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_blocks_are_verified_without_the_sha256_of_the_file(tmp_path, shared):
+    default = write(tmp_path / "default", shared=shared)
+    folder = write(tmp_path / "set", shared=shared, file_sha256=False)
+    (shard,) = load_manifest(folder).shards
+    assert shard.sha256 is None
+    digest = hashlib.sha256((folder / shard.file).read_bytes()).hexdigest()
+    assert digest == load_manifest(default).shards[0].sha256
+    assert np.array_equal(read(folder)["x"], X)
+    damage_shard(folder)
+    with pytest.raises(DataError, match="damaged"):
+        read(folder)
+
+
+@pytest.mark.usefixtures("keys")
+class TestArchiving:
+    @pytest.mark.parametrize("names_files", [False, True])
+    def test_seal_reports_a_damaged_shard(self, folder, run, names_files):
+        shard = damage_shard(folder)
+        paths = sorted(folder.iterdir()) if names_files else [folder.parent / "set"]
+        output = run("seal", *paths, "--for", "alice", "--json")
+        assert json.loads(output.out)["damaged"] == [shard] and shard in output.err
+        assert "not compared" in run("sign", folder, "--identity", "alice").err
+        assert run("verify", folder).out.startswith("signature intact")
+
+    def test_verify_does_not_call_a_changed_manifest_intact(self, folder, run):
+        edit_manifest(folder)
+        assert CHANGED in run("sign", folder, "--identity", "alice").err
+        assert run("verify", folder).out.startswith("signature intact")
+
+    def test_the_checks_survive_encryption(self, tmp_path, run, capfd):
+        np.save(tmp_path / "x.npy", X)
+        sealed, folder = tmp_path / "sealed", tmp_path / "set"
+        run("shard", tmp_path / "x.npy", "--out", sealed, "--seal-for", "alice", "--no-file-sha256")
+        assert all(shard.sha256 is None for shard in load_manifest(sealed).shards)
+        assert np.array_equal(read(sealed)["x"], X)
+        run("unseal", sealed, "--out", folder)
+        run("sign", folder, "--identity", "alice")
+        assert run("verify", folder).out.startswith("intact")
+        edit_manifest(folder)
+        read(folder)
+        assert CHANGED in capfd.readouterr().err
