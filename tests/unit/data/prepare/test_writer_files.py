@@ -223,7 +223,7 @@ def test_the_next_writer_completes_and_cleans_an_interrupted_folder(capfd):
         (killed / name).touch()
     killed.rename(SET)
     with ShardWriter(SET, append=True) as writer:
-        names = {"manifest.json", "shard-00000.h5", STATE, SIGNATURE}
+        names = {"manifest.json", "manifest.sha256", "shard-00000.h5", STATE, SIGNATURE}
         assert {path.name for path in SET.rglob("*")} == names | {WORK, LOCK_NAME}
         writer.append(x=[1.0])
         writer.commit()

@@ -13,6 +13,7 @@ from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.security.keys import keys as keys
+from tests.unit.security.certified import new_ec, write_key
 
 X = np.random.default_rng(0).normal(size=(200, 4)).astype("float32")
 CHANGED = "manifest.json has changed"
@@ -134,31 +135,43 @@ def test_blocks_are_verified_without_the_sha256_of_the_file(tmp_path, shared):
         read(folder)
 
 
-@pytest.mark.usefixtures("keys")
 class TestArchiving:
+    @pytest.fixture(autouse=True)
+    def _signing_key(self, keys, tmp_path, monkeypatch):
+        monkeypatch.chdir(tmp_path)
+        write_key(tmp_path / "key.pem", new_ec())
+
+    def test_signed_commits_keep_the_sha256_and_say_so(self, tmp_path, run, capfd, monkeypatch):
+        site = tmp_path / "site.toml"
+        site.write_text(f"[security]\nsign_checkpoints = true\nidentity = '{tmp_path}/key.pem'\n")
+        monkeypatch.setenv("MPIDL_SECURITY", str(site))
+        assert load_manifest(write("set", file_sha256=False)).shards[0].sha256
+        assert "has no effect" in capfd.readouterr().err
+        assert run("verify", "set", "--trusted", "key.pub").out.startswith("intact")
+
     @pytest.mark.parametrize("names_files", [False, True])
     def test_seal_reports_a_damaged_shard(self, folder, run, names_files):
         shard = damage_shard(folder)
-        paths = sorted(folder.iterdir()) if names_files else [folder.parent / "set"]
+        paths = sorted(folder.iterdir()) if names_files else [folder]
         output = run("seal", *paths, "--for", "alice", "--json")
         assert json.loads(output.out)["damaged"] == [shard] and shard in output.err
-        assert "not compared" in run("sign", folder, "--identity", "alice").err
-        assert run("verify", folder).out.startswith("signature intact")
+        assert "not compared" in run("sign", folder, "--identity", "key.pem").err
+        assert run("verify", folder, "--trusted", "key.pub").out.startswith("signature intact")
 
     def test_verify_does_not_call_a_changed_manifest_intact(self, folder, run):
         edit_manifest(folder)
-        assert CHANGED in run("sign", folder, "--identity", "alice").err
-        assert run("verify", folder).out.startswith("signature intact")
+        assert CHANGED in run("sign", folder, "--identity", "key.pem").err
+        assert run("verify", folder, "--trusted", "key.pub").out.startswith("signature intact")
 
     def test_the_checks_survive_encryption(self, tmp_path, run, capfd):
         np.save(tmp_path / "x.npy", X)
         sealed, folder = tmp_path / "sealed", tmp_path / "set"
         run("shard", tmp_path / "x.npy", "--out", sealed, "--seal-for", "alice", "--no-file-sha256")
         assert all(shard.sha256 is None for shard in load_manifest(sealed).shards)
-        assert np.array_equal(read(sealed)["x"], X)
+        assert np.array_equal(*read(sealed).values(), X)
         run("unseal", sealed, "--out", folder)
-        run("sign", folder, "--identity", "alice")
-        assert run("verify", folder).out.startswith("intact")
+        run("sign", folder, "--identity", "key.pem")
+        assert run("verify", folder, "--trusted", "key.pub").out.startswith("intact")
         edit_manifest(folder)
         read(folder)
         assert CHANGED in capfd.readouterr().err
