@@ -311,6 +311,10 @@ class PredictionJob:
             if settings.ids == "source":
                 logger.notice(f"--ids source has no effect: {reason}")
             return None
+        defaults = self.predictor.config.defaults
+        has_columns = self.predictor.task.spec.opener or has_default(defaults, "coordinate_columns")
+        if not (has_columns or out.suffix in (HDF5, NETCDF, NPZ)):  # programs may count columns
+            origins = msgspec.structs.replace(origins, sample_coordinates={})
         sources = SourceColumns.of(
             origins,
             self.predictor.task,
@@ -319,7 +323,7 @@ class PredictionJob:
             is_netcdf=out.suffix == NETCDF,
             references=work.references,
         )
-        names_axes = has_default(self.predictor.config.defaults, "named_output_axes")
+        names_axes = has_default(defaults, "named_output_axes")
         return replace(sources, keeps_axis_names=not names_axes, moving=work.moving_coordinates)
 
     def _conclude(

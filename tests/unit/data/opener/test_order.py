@@ -131,3 +131,5 @@ def test_predictions_have_the_times_and_positions_of_a_moving_grid(shell, rng):
     actual, expected = xarray.load_dataset("p.nc").value_Q2, xarray.load_dataset("wrfout")
     np.testing.assert_array_equal(actual.XLAT, expected.XLAT)
     np.testing.assert_array_equal(actual.XTIME, expected.XTIME)
+    shell("predict run wrfout --ids source --out p.jsonl")
+    assert "XTIME" not in Path("p.jsonl").read_text()  # a table keeps the columns of 0.12.0
