@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import sys
 import weakref
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
@@ -22,10 +23,16 @@ from types import NoneType
 from typing import Any, NamedTuple, Protocol
 
 import torch
+from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from mpidl.log import logger
-from mpidl.nn.torch.norm_names import COPY_MARK, name_calling_layer
+from mpidl.nn.torch.norm_names import (
+    COPY_MARK,
+    find_calling_layer,
+    is_weight_of,
+    name_whole_parameter,
+)
 from mpidl.patches import private
 from mpidl.patches.batch_norm import (
     callers,
@@ -128,15 +135,49 @@ def global_batch_norm(
     Raises:
         ValueError: On every rank, if the global batch has exactly one value per channel.
     """
-    assert reduction.reduce is not None
+    add = reduction.reduce
+    assert add is not None
     NormReduction.gpu_calls += not x.is_cpu
-    state = reduction.reduce, reduction.absent, reduction.weight
-    name = name_calling_layer(weight if running_mean is None else running_mean)
+    state = add, reduction.absent, reduction.weight
+    name, module = find_calling_layer(weight if running_mean is None else running_mean)
     name = name or reduction.name_weight(weight)
     layer = repr(name) if name else f"with {x.shape[1]} channels"
     call = _Call(layer, reduction.compare, *state, running_mean, running_var, momentum, eps)
+    if is_weight_of(module, weight):
+        return _normalize(x, weight, bias, call, reduction)
+    is_shared = _is_shared_parameter(weight, x, call)
+    if weight is None or (x.is_cpu and is_shared):
+        return _normalize(x, weight, bias, call, reduction)
+    # The backward pass multiplies by the weight after the sum over the ranks, so a weight that may
+    # differ between them must be applied outside. `where` keeps the host from waiting for a GPU.
+    inner_bias = None if bias is None else bias.where(is_shared, 0)
+    y = _normalize(x, weight.where(is_shared, 1), inner_bias, call, reduction)
+    y = y * _per_channel(weight.where(~is_shared, 1), x)
+    if bias is not None:
+        y = y + _per_channel(bias.where(~is_shared, 0), x)
+    return y.to(x.dtype)
+
+
+def _is_shared_parameter(weight: Tensor | None, x: Tensor, call: _Call) -> Tensor:
+    """Return a bool scalar: whether all ranks pass the same whole parameter. Collective."""
+    if call.running_mean is None and not isinstance(weight, torch.nn.Parameter):
+        # Such calls are matched by their weight, so no other rank may pass a parameter.
+        return x.new_zeros((), dtype=torch.bool)
+    name = name_whole_parameter(weight)
+    code = zlib.crc32(name.encode()) % 2**20 + 1 if name else 0  # its square sums exactly
+    powers = torch.stack([x.new_full((), code**n, dtype=torch.float64) for n in range(3)])
+    sums = powers.clone()
+    call._replace(layer=f"{call.layer} as a function").reduce(sums, "forward")
+    # The codes are equal if and only if their mean is this code and their variance is zero.
+    return (sums == powers * sums[0]).all() & (powers[1] > 0)
+
+
+def _normalize(
+    x: Tensor, weight: Tensor | None, bias: Tensor | None, call: _Call, reduction: NormReduction
+) -> Tensor:
+    """Normalize `x` with a weight that is equal on all ranks. Collective."""
     # With 16-bit running statistics, the fused operators would round the counts.
-    is_exact = running_mean is None or running_mean.dtype == _accumulation_dtype(x)
+    is_exact = call.running_mean is None or call.running_mean.dtype == _accumulation_dtype(x)
     is_supported = has_fused_batch_norm(x.device.type) and (weight is not None or bias is None)
     if is_exact and is_supported and (place := reduction.place):
         return _FusedNormalize.apply(_dense(x), weight, bias, call, place)

@@ -113,3 +113,10 @@ def test_unsynchronized_ranks_may_take_different_paths(x, capsys):
     torch.testing.assert_close(list(module.buffers()), list(reference.buffers()))
     torch.testing.assert_close(module.first.weight.grad, hvd.allreduce(reference.first.weight.grad))
     assert "different values" not in capsys.readouterr().err
+
+
+def test_a_layer_cannot_use_its_own_weight_on_only_some_ranks(x):
+    module = distribute(Paths())
+    replaced = {"norms.0.weight": torch.rand(3)} if dist.rank() else {}
+    with raises(CollectiveError, match="as a function"):
+        torch.func.functional_call(module, replaced, (x, 0))

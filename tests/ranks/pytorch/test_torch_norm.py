@@ -326,3 +326,64 @@ def test_other_modules_compile_to_one_graph_that_registered_modules_do_not_reuse
         torch.testing.assert_close(whole(x[rows]), wrap(other)(x[rows]))
         actual = torch.compile(wrap(module), backend="aot_eager")(x[rows])
         torch.testing.assert_close(actual, wrap(reference)(x)[rows])
+
+
+GAINS = {
+    "row": lambda net, task: net.table[task],
+    "computed": lambda net, task: net.weight * task,
+    "own parameter": lambda net, task: net.gains[task],
+    "parameter or computed": lambda net, task: net.weight.exp() if task else net.weight,
+    "parameter or none": lambda net, task: net.weight if task else None,
+    "one parameter": lambda net, task: net.weight,
+}
+
+
+class Conditional(nn.Module):
+    def __init__(self, select):
+        super().__init__()
+        self.select = select
+        self.table = nn.Parameter(torch.randn(3, 3))
+        self.weight = nn.Parameter(torch.randn(3))
+        self.gains = nn.ParameterList(torch.randn(3) for _ in range(3))
+        self.register_buffer("running_mean", torch.zeros(3))
+        self.register_buffer("running_var", torch.ones(3))
+
+    def forward(self, x, task):
+        statistics = self.running_mean, self.running_var
+        return batch_norm(x, *statistics, self.select(self, task), self.table[task], training=True)
+
+    def forward_whole_batch(self, x, tasks):
+        gains = [self.select(self, task) for task in tasks]
+        gains = torch.stack([x.new_ones(3) if gain is None else gain for gain in gains])
+        return standardize(x) * gains + self.table[tasks]
+
+
+@pytest.mark.parametrize(("first", "order"), [(0, 1), (4, 1), (1, 2)])
+@pytest.mark.parametrize("gain", GAINS)
+def test_each_rank_may_pass_another_weight(gain, first, order, reduction):
+    module = Conditional(GAINS[gain]).double()
+    reference = copy.deepcopy(module)
+    synchronize_batch_norm(module, reduction)
+    x = torch.randn(9, 3, dtype=torch.float64, requires_grad=True)
+    local = x[local_rows(first)]
+    counts = dist.all_gather_object(len(local))
+    tasks = [rank for rank, count in enumerate(counts) for _ in range(count)]
+
+    def differentiate(y, net):
+        if order == 2:
+            (y,) = torch.autograd.grad(y.sin().sum(), x, create_graph=True)
+        return torch.autograd.grad(y.sin().sum(), [x, *net.parameters()], materialize_grads=True)
+
+    actual = differentiate(module(local, dist.rank()), module)
+    expected = differentiate(reference.forward_whole_batch(x, tasks), reference)
+    torch.testing.assert_close([hvd.allreduce(each, op=hvd.Sum) for each in actual], expected)
+
+
+def test_a_function_with_one_whole_parameter_has_the_bits_of_a_layer(reduction):
+    module = Conditional(GAINS["one parameter"])
+    layer = nn.BatchNorm1d(3)
+    layer.load_state_dict({"weight": module.weight, "bias": module.table[0]}, strict=False)
+    synchronize_batch_norm(nn.ModuleList([module, layer]), reduction)
+    x = torch.randn(9, 3, 20)[local_rows(4)].requires_grad_()
+    results = [(y, torch.autograd.grad(y.sin().sum(), x)) for y in (module(x, 0), layer(x))]
+    torch.testing.assert_close(*results, rtol=0, atol=0)
