@@ -399,7 +399,7 @@ class Run:
             check_plot(file)
             title = f"{self.settings['model']['name']}, {self.path}"
             with Operation():  # its only input is metrics.jsonl, which is not encrypted
-                plot_run(self._records, file, title, self._metric())
+                plot_run(self._records, file, title, self._metric(), self._comparison, folder)
         display = notebook()
         if display is not None and file.suffix == ".png":
             display.display(display.Image(filename=str(file)))

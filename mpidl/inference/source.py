@@ -161,14 +161,14 @@ def is_pretrained(path: Path) -> bool:
     """Return whether a name is a Hugging Face folder or could be on the Hub, without a download."""
     from mpidl import checkpoint as ckpt
     from mpidl.pretrained.folder import ADAPTER, CONFIG
-    from mpidl.pretrained.hub import MODEL
+    from mpidl.pretrained.hub import MODEL, is_missing_run
 
     if (path / CONFIG).is_file() or (path / ADAPTER).is_file():
         with suppress(CheckpointError):
             return not ckpt.find(path)
         return not _is_run(path)
     is_local = path.suffix == ckpt.SUFFIX or Path(*path.parts[:1]).exists()
-    return not is_local and bool(MODEL.fullmatch(str(path)))
+    return not (is_local or is_missing_run(path)) and bool(MODEL.fullmatch(str(path)))
 
 
 def _locate(path: Path, options: ModelOptions) -> ModelSource:

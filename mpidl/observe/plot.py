@@ -97,6 +97,9 @@ def _draw_chart(axis: Any, chart: Chart, *, has_legend: bool) -> None:
             marker="o" if has_markers else "",
             markersize=4 if line.is_joined else 2,
         )
+    if mark := chart.mark:
+        label = f"{mark.label} (step {mark.x:,.0f})"
+        axis.plot(mark.x, mark.y, "k*", markersize=11, label=label)
     if chart.has_dates:
         ticks = chart.choose_date_ticks()
         axis.set_xticks(list(ticks), list(ticks.values()))

@@ -45,7 +45,7 @@ def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
         is_file = path.exists() or path.suffix == Path(file).suffix or path.name.endswith(INDEX)
         if is_file or not MODEL.fullmatch(str(name)):
             return path
-        if path.parts[0] == "runs" and Path("runs").is_dir():  # a mistyped run
+        if is_missing_run(path):
             return path
         cached = _find_cached(str(name), file)
         if isinstance(cached, str) and (not beside or _find_cached(str(name), beside)):
@@ -59,6 +59,14 @@ def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
             what = f"this model on the Hugging Face Hub has no file {file}"
             raise ConfigError(what, file=name, remedy="check the name, or choose another model")
     return path / (index if (path / index).exists() and not (path / file).exists() else file)
+
+
+def is_missing_run(path: Path) -> bool:
+    """Return whether a name that is no file starts with "runs", or with a folder that has runs."""
+    first = Path(*path.parts[:1])
+    if first.name == "runs":
+        return True
+    return len(path.parts) > 1 and not path.is_absolute() and any(first.glob("*/metrics.jsonl"))
 
 
 def weight_files(files: Sequence[str], name: str) -> list[str]:
@@ -82,6 +90,9 @@ def find_snapshot(
     Raises:
         ConfigError: The Hub is unreachable, or has no such model.
     """
+    if is_missing_run(Path(name)):
+        remedy = "check the name of the run and the working directory"
+        raise ConfigError("there is no such run", file=name, remedy=remedy)
     hub = load_extra("huggingface_hub", f"fetching {name}")
     repository, _, revision = name.partition("@")
     hits = (_find_cached(name, file) for file in known)

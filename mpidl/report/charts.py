@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from mpidl.errors import DataError
 from mpidl.observe.chart import Chart, Line, Mark
 from mpidl.observe.metrics import metric_series
 from mpidl.observe.plot import plot_charts
+from mpidl.report.comparison import BaselineComparison
 from mpidl.report.facts import (
     Record,
     RunFacts,
+    choose_best,
     choose_ranking_metric,
     is_plain_number,
+    read_run_settings,
     training_speeds,
 )
 from mpidl.task import format_metric, is_share
@@ -23,15 +28,47 @@ FAR = 100.0  # values above this multiple of the median of the lines' minima are
 MAX_RUNS = 8  # runs with a distinct color; the others are gray
 
 
-def plot_run(records: Sequence[Record], path: Path, title: str, metric: str) -> None:
-    """Write the curves of the loss and of one metric to an image file.
+def plot_run(
+    records: Sequence[Record],
+    path: Path,
+    title: str,
+    metric: str,
+    comparison: BaselineComparison | None = None,
+    folder: Path | None = None,
+) -> None:
+    """Write the curves of the loss and of a metric, with the best step and the best baseline.
+
+    Args:
+        folder: The run directory, whose settings decide which evaluation is the best.
 
     Raises:
         PlatformError: matplotlib is missing.
         OSError: The file cannot be written.
     """
-    facts = RunFacts(path.parent, {}, records)
-    plot_charts([_curves(facts, name) for name in dict.fromkeys(("loss", metric))], path, title)
+    facts = RunFacts(path.parent, {}, records, metric=metric)
+    if folder is not None:
+        with suppress(DataError):
+            facts = replace(facts, best=choose_best(read_run_settings(folder), records)[1])
+    charts = {name: _curves(facts, name) for name in ("loss", metric)}
+    if comparison is not None and comparison.baselines:
+        if comparison.metric not in charts:
+            charts = {"loss": charts["loss"]}
+        charts[comparison.metric] = _curves_with_baseline(facts, comparison.whole)
+    plot_charts(list(charts.values()), path, title)
+
+
+def _curves_with_baseline(facts: RunFacts, comparison: BaselineComparison) -> Chart:
+    name = comparison.metric
+    chart = _curves(facts, name)
+    baseline = comparison.ranked[0]
+    if name in baseline.metrics:
+        level = baseline.metrics[name] * (100 if is_share(name) else 1)
+        line = Line(f"baseline: {baseline.title}", [0, facts.last_step], [level] * 2, 3, dash=1)
+        chart = replace(chart, lines=[*chart.lines, line])
+    units = {quantity.units for quantity in comparison.quantities}
+    if comparison.has_units(name) and len(units) == 1 and all(units):
+        chart = replace(chart, y_label=f"{chart.y_label} ({units.pop()})")
+    return chart
 
 
 def run_charts(facts: RunFacts) -> Iterator[Chart]:

@@ -59,6 +59,7 @@ from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, 
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.state.saver import Saver
 from mpidl.usercode.code import is_code
+from mpidl.usercode.python_state import list_names
 
 
 class _Evaluated(NamedTuple):
@@ -412,6 +413,17 @@ class OutcomeObserver(Observer):
         return replace(pictures, step=shown.step, charts=[*lead_times, *pictures.charts])
 
 
+def _note_missed_classes(result: RunResult, task: Task) -> None:
+    """Name the classes of a segmentation that the model never finds, which a mean IoU hides."""
+    details = result.quality.details
+    if result.stopped or task.spec.task != "segmentation" or "iou" not in details:
+        return
+    names = dict(enumerate(task.spec.target.class_names or ()))
+    rows = enumerate(details["confusion_matrix"])
+    if missed := [names.get(n, str(n)) for n, row in rows if any(row) and not row[n]]:
+        logger.info(f"classes with an IoU of 0 in the last evaluation: {list_names(missed)}")
+
+
 def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
     """Log how the model compares with the baselines."""
     comparison = result.comparison
@@ -420,6 +432,7 @@ def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
         with suppress(MpidlError, OSError):  # a job may lack the key for its own checkpoints
             if find_best(Path(result.checkpoint), result.steps)[1] == 0:
                 logger.status(f"note: {ONLY_LINEAR}")
+    _note_missed_classes(result, parts.task)
     if comparison is None:
         return
     records = []

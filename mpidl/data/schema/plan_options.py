@@ -181,6 +181,8 @@ def read_words(
     series_names: dict[str, list[str]] = {word: [] for word in SERIES}  # columns by keyword
     for word in _split(read):
         name, value = _split_assignment(word)
+        if value is None and word.startswith("="):  # an unnamed column, such as pandas' index
+            name, value = "", word[1:]
         if value is None and word.endswith(".toml"):
             plan = plan.with_words(load_plan(Path(word)))
         elif value is None:

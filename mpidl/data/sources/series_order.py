@@ -336,7 +336,7 @@ def _sort_steps(source: Source, where: str) -> Steps:
     if len(breaks):
         notes.append(
             f"{len(breaks):,} gap(s) in {named}, beyond {GAP:g} times the usual step: no sample "
-            "spans a gap"
+            "spans a gap of that length"
         )
     ends = np.flatnonzero(np.diff(groups)) + 1
     stops = np.unique(np.concatenate([ends, breaks, [len(times)]])).astype(np.int64)

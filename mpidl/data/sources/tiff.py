@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -110,8 +112,19 @@ def read_tiff(path: Path, file: BinaryIO | None = None) -> Raster:
         file.seek(0)
     try:
         # Without `_multifile`, OME metadata could make tifffile open other files.
-        with _strict_logging(), tifffile.TiffFile(file or path, _multifile=False) as tiff:
-            return _decode(tiff, path)
+        open_tiff = partial(tifffile.TiffFile, file or path, _multifile=False)
+        try:
+            with _strict_logging(), open_tiff() as tiff:
+                return _decode(tiff, path)
+        except ValueError:
+            if file is not None:
+                file.seek(0)
+            with _strict_logging(), open_tiff(is_shaped=False) as tiff:
+                if not _has_stale_description(tiff):
+                    raise
+                raster = _decode(tiff, path)
+        note = "the shape in its description differs from its pixels, and is ignored"
+        return raster._replace(notes=(*raster.notes, note))
     except MpidlError:
         raise
     except Exception as error:  # each codec raises its own class
@@ -121,6 +134,19 @@ def read_tiff(path: Path, file: BinaryIO | None = None) -> Raster:
             file=path,
             remedy=pip_install("tiff") if lacks_codec else "remove or replace it",
         ) from error
+
+
+def _has_stale_description(tiff: Any) -> bool:
+    """Return whether a file has all the pages that it describes, but with another shape.
+
+    An image editor keeps tifffile's description when it crops an image or adds an alpha channel.
+    """
+    try:
+        shape = json.loads(tiff.pages[0].description)["shape"]
+    except (ValueError, KeyError, TypeError):
+        return False
+    has_bands = len(shape) > 2 and shape[-1] <= 4
+    return bool(math.prod(shape[: -3 if has_bands else -2]) <= len(tiff.pages))
 
 
 @contextmanager

@@ -170,6 +170,7 @@ class CurvesObserver(Observer):
         """Plot the curves. A failure is only logged, because the run is already saved."""
         try:
             records = read_metrics(self._folder / METRICS)
-            plot_run(records, self._folder / "training.png", self._title, result.metric)
+            path = self._folder / "training.png"
+            plot_run(records, path, self._title, result.metric, result.comparison, self._folder)
         except (OSError, PlatformError) as error:
             logger.info(f"the curves could not be drawn: {wrap(error, 'drawing')}")

@@ -15,6 +15,7 @@ from mpidl.observe.plot import plot_confusion
 from mpidl.performance.machine import Machine
 from mpidl.performance.step import Work, plan_step
 from mpidl.report.charts import comparison_charts, plot_run
+from mpidl.report.comparison import Baseline, BaselineComparison
 from mpidl.report.facts import RunFacts
 
 pytestmark = pytest.mark.ci
@@ -89,6 +90,18 @@ def test_a_loss_can_be_read(drawn: list[Any], tmp_path: Path, low: float, high: 
     bottom, top = axis.get_ylim()
     assert axis.get_yscale() == "log"
     assert 4 <= sum(bottom <= tick <= top for tick in axis.get_yticks()) <= 9
+
+
+def test_the_best_step_and_the_baseline_are_marked(drawn: list[Any], tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text('{"model": {"name": "mlp"}, "train": {}, "data": {}}')
+    losses = {1: 3.0, 2: 1.0, 3: 2.0}
+    records = [
+        {"kind": "evaluation", "step": s, "loss": x, "rmse": 2 * x} for s, x in losses.items()
+    ]
+    comparison = BaselineComparison(baselines=[Baseline.of("mean", {"rmse": 5.0})], metric="rmse")
+    plot_run(records, tmp_path, "title", "loss", comparison, tmp_path)
+    _, baseline, best = drawn[0].axes[1].lines
+    assert list(baseline.get_ydata()) == [5, 5] and best.get_xydata().tolist() == [[2, 2]]
 
 
 def test_a_loss_of_zero_is_seen(drawn: list[Any], tmp_path: Path) -> None:

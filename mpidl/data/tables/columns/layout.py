@@ -321,6 +321,8 @@ class Planner(NamedTuple):
                 more += f" (--missing-value NAME={spelled[0]}: a missing value)"
             if gaps := sorted(class_spellings(profile).difference(plan.words)):
                 more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
+            if len(plan.words) == 1 and not profile.missing:
+                more += "; it is constant, so --read NAME=drop loses nothing"
             amount = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
             return f"{amount}, one-hot encoded{more}"
         is_guess = plan.role == "label" and known.kind is None

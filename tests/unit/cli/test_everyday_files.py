@@ -1,0 +1,62 @@
+"""Files and names as people have them: edited images, pandas' index column, mistyped runs."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from mpidl import Reader
+from mpidl.cli.main import main
+from mpidl.data.sources.tiff import read_tiff
+from mpidl.errors import ConfigError, DataError
+from mpidl.inference.source import is_pretrained
+from mpidl.pretrained.hub import find_file, find_snapshot
+from tests.support.raising import raises
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_edited(described):
+    tifffile = pytest.importorskip("tifffile")
+    pixels = np.random.default_rng(0).integers(0, 255, (16, 16, 4), np.uint8)
+    description = f'{{"shape": {described}}}'
+    tifffile.imwrite("a.tif", pixels, photometric="rgb", description=description, metadata=None)
+    return pixels
+
+
+@pytest.mark.parametrize("described", [[16, 16, 3], [16, 16], [20, 30, 4], [32, 32, 4]])
+def test_a_stale_description_of_a_tiff_file_is_ignored(described):
+    pixels = write_edited(described)
+    assert np.array_equal(read_tiff(Path("a.tif")).channels_last(), pixels)
+
+
+def test_a_tiff_file_that_lacks_described_pages_is_rejected():
+    write_edited([5, 16, 16, 3])
+    with raises(DataError, match="cannot be read"):
+        read_tiff(Path("a.tif"))
+
+
+@pytest.mark.parametrize("name", ["runs/typo", "trials/typo"])
+def test_a_missing_run_is_no_name_on_the_hub(name, monkeypatch):
+    monkeypatch.setattr("mpidl.pretrained.hub.load_extra", None)
+    Path("trials/first").mkdir(parents=True)
+    Path("trials/first/metrics.jsonl").touch()
+    assert not is_pretrained(Path(name)) and is_pretrained(Path("owner/model"))
+    assert find_file(name, "model.safetensors") == Path(name)
+    with raises(ConfigError, match="no such run"):
+        find_snapshot(name, list, ["config.json"])
+
+
+def test_the_advice_on_unnamed_and_constant_columns_works(capsys):
+    rows = [f"{n},{n * 7 % 11}.5,USGS,{n % 5}.25" for n in range(40)]
+    Path("a.csv").write_text("\n".join([",x,agency,y", *rows]))
+    shard = ["shard", "a.csv", "--label", "y"]
+    assert main([*shard, "--out", "first"]) == 0
+    notes = " ".join("".join(capsys.readouterr()).split())
+    assert "--read =number" in notes and "--read agency=drop" in notes
+    assert main([*shard, "--out", "second", "--read", "=number", "--read", "agency=drop"]) == 0
+    with Reader("second") as reader:
+        assert reader.read([(3, 4)])["features"].tolist() == [[3, 10.5]]
