@@ -27,7 +27,8 @@ from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.build import build_step_model, is_custom
 from mpidl.modeling.datasets import open_reader, open_split
 from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.samples import read_first_inputs
+from mpidl.modeling.module_search import InterfaceSearch
+from mpidl.modeling.samples import offer_samples, read_first_inputs
 from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
@@ -89,7 +90,8 @@ def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
     with _open_training(config, collates=False) as reader:
         with route_messages(None):
             task = choose_task(reader.manifest, config)
-        model = build_for_data(config.model, task, NumpyOps())
+        search = InterfaceSearch(config, offer_samples(reader, task, config))
+        model = build_for_data(config.model, task, NumpyOps(), search=search)
         reader.select(task.spec.field_names)
         first = read_first_inputs(reader, task, model)
     has_fields = isinstance(first, FieldBatch)

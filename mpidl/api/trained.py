@@ -279,7 +279,7 @@ class Trained:
             if _has_channels_first(shapes[field.name], field.shape):
                 shapes[field.name] = field.shape
         first = self.spec.gridded_features[0]
-        if len(shapes[first.name]) == len(first.shape):
+        if self.spec.apart or len(shapes[first.name]) == len(first.shape):
             self._follow(shapes)
         fields = self.predictor.spec.features
         return {field.name: _shaped(given[field.name], field) for field in fields}

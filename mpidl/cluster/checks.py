@@ -38,6 +38,7 @@ from mpidl.modeling.custom.build import build_step_model, is_custom
 from mpidl.modeling.custom.settings import check_settings, check_standard
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.modeling.inputs import choose_task
+from mpidl.modeling.module_search import InterfaceSearch
 from mpidl.nn.torch.tracking.failures import may_need_gpu
 from mpidl.storage import site_security
 from mpidl.task import regrid
@@ -155,7 +156,9 @@ def _check_from_manifests(
             grids = manifests[data.folders[0]].grids or None
             manifests = {place: align_manifest(each, grids) for place, each in manifests.items()}
         task = choose_task(pool(data.folders, [manifests[place] for place in data.folders]), config)
-        model = build_for_data(config.model, task, NumpyOps(), precision)
+        model = build_for_data(
+            config.model, task, NumpyOps(), precision, search=InterfaceSearch(config)
+        )
         check_standard(config, model)
         for place in manifests.keys() & data.held_out.values():
             shapes = {name: field.shape for name, field in manifests[place].fields.items()}

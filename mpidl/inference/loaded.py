@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -25,7 +25,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig
 from mpidl.data.admission import DataAccess
 from mpidl.data.schema.plan import is_up_to_0_9
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DryRunError
 from mpidl.inference.code_choice import check_trained_layout, choose_config
 from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, ModelSource
@@ -43,6 +43,7 @@ from mpidl.nn import Forward, Model
 from mpidl.optim import RunState
 from mpidl.step import StepContext
 from mpidl.task import InputSpec, Task, regrid
+from mpidl.task.base import resize_inputs
 from mpidl.task.spec import CUSTOM
 from mpidl.usercode.code import SHIPPED, is_code
 from mpidl.usercode.stored_models import StoredModels, using_stored
@@ -327,8 +328,28 @@ class LoadedRun(LoadedModel):
 
     def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         task = regrid(self.task, shapes)
-        if task is not self.task and self.meta.quantized is None:
+        is_module = is_in_pytorch(self.meta.parameters)
+        if is_module and self.model.takes_ids and not self.task.gives_tokens:
+            task = resize_inputs(self.task, shapes, are_ids=True)
+        if task is self.task or self.meta.quantized is not None:
+            return
+        if is_module:
+            self._follow_with_module(task)
+        elif not self.spec.apart:
             self.use_task(task)
+
+    def _follow_with_module(self, task: Task) -> None:
+        """Let the module's trial decide whether it takes the sizes of `task`."""
+        try:
+            self.use_task(task)
+        except ConfigError as error:
+            if task.spec.target != self.spec.target:  # it may have an input's length by chance
+                spec = msgspec.structs.replace(task.spec, target=self.spec.target)
+                with suppress(ConfigError):
+                    return self.use_task(task._copy_with_input_spec(spec))
+            shapes = ", ".join(f"{field.name} {field.shape}" for field in self.spec.features)
+            remedy = f"give samples of the shapes {shapes}, or {error.remedy}"
+            raise error.replace(remedy=remedy) from error
 
     def use_task(self, task: Task) -> None:
         """Adapt the model to a task that differs only in its grid size and its tiles."""
@@ -338,13 +359,24 @@ class LoadedRun(LoadedModel):
         self.spec = task.spec
         self._wrap_model(task)
 
+    def _rebuild_from_settings(self, task: Task) -> Model:
+        build = partial(rebuild_for_data, self.config, task, self.ops)
+        call = self.meta.module_call
+        try:
+            return build_for_inference(build)
+        except DryRunError:
+            if call is None or not task.spec.needs_samples:
+                raise
+        # Made-up samples prove nothing about this module, so the first real batch is its trial.
+        return build_for_inference(build, msgspec.structs.replace(call, shape=task.input_shape))
+
     def _rebuild(self, task: Task) -> Model:
         """Return the model for another grid size, with the same parameters and state."""
         if self.meta.is_hand_built:
             model = self.placement.build_network(self.meta, task, self.ops)
         else:
             with as_saved(self.meta):
-                model = build_for_inference(partial(rebuild_for_data, self.config, task, self.ops))
+                model = self._rebuild_from_settings(task)
         trained = self.model.parameters
         check_same_parameters(self.model, model)
         model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state

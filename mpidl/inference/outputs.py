@@ -186,7 +186,8 @@ class TopClasses(Output):
 
     def columns(self, passed: Passed) -> Columns:
         count = self._count
-        probability = softmax(passed.outputs, self.predictor.task.probability_dtype)
+        task = self.predictor.task
+        probability = softmax(task._select_prediction(passed.outputs), task.probability_dtype)
         order = np.argsort(-probability, axis=-1, kind="stable")[..., :count]
         return {
             "top_label": order.astype(np.int64),

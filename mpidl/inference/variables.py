@@ -63,7 +63,7 @@ class Variables(Output):
         if isinstance(task, Rollout):
             return _mask_rollout(task, passed.arrays)
         assert isinstance(task, Segmentation)
-        is_valid = np.ones((*passed.outputs.shape[:-1], 1), np.bool_)
+        is_valid = np.ones((*task._select_prediction(passed.outputs).shape[:-1], 1), np.bool_)
         if (is_empty := _find_empty_points(task, passed.arrays)) is not None:
             is_valid &= ~is_empty
         order = task.stored_order or range(is_valid.ndim - 1)
@@ -105,7 +105,8 @@ class Forecast(Output):
             raise self.error(
                 f"needs the future of the input {(unknown or [field.name])[0]!r}, which the model "
                 "does not predict",
-                "make it a label too, or train a rollout with task.forcings",
+                "make it a label too, or train a rollout with task.forcings; if its column is "
+                "constant, shard with --read COLUMN=drop and train again",
             )
         reference = field.reference or {}
         if reference["ahead"] != 1 and reference["frames"] != 1:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import ml_dtypes
 import numpy as np
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 from numpy.typing import DTypeLike
 
 from mpidl import checkpoint as ckpt
@@ -34,11 +34,18 @@ from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, DryRunError, ShapeError
 from mpidl.log import logger, muted_warnings, route_messages
 from mpidl.modeling.custom_loss import load_parameters, parameter_layers
+from mpidl.modeling.module_search import (
+    InterfaceSearch,
+    pass_request,
+    recall_request,
+    settle_interface,
+)
 from mpidl.modeling.python_state import align_construction, load_loss_state, load_python_state
 from mpidl.models import Split
 from mpidl.nn import LOSSES, Dense, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, TORCH
 from mpidl.nn.layer import Shape
+from mpidl.nn.module_interface import ModuleInterface, TrialRequest
 from mpidl.optim import Optimizer, Parameters, RunState
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo
 from mpidl.sync.conflicts import reject_conflicts
@@ -153,6 +160,7 @@ def build_for_data(
     precision: str = "float32",
     part: Divide | None = None,
     loss: LossConfig | None = None,
+    search: InterfaceSearch | None = None,
 ) -> Model:
     """Build the model for a task, with all parameters zero. May update `task.spec`.
 
@@ -160,28 +168,42 @@ def build_for_data(
         precision: The dtype of activations and matmuls.
         part: Partitions the layers for model parallelism, if given.
         loss: A loss whose parameters are trained with the model.
+        search: Finds the interface of a module. Without it, `task.spec` has the interface.
 
     Raises:
         ConfigError: The output shape does not match the targets, or a model option is invalid.
     """
-    task = task.for_model()
+    whole, task = task, task.for_model()
     call = construction_options().call
     sizes = [call.outputs] if call and call.shape == task.input_shape else task.output_sizes
-    for outputs in sizes:
-        fields, shape = task.spec.fields if task.spec.apart else None, task.input_shape
-        layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
-        if len(layers) == 1 and isinstance(layers[0], PythonState):
-            layers[0].requested_outputs = outputs
-        if task.spec.fitted.skip and not is_code(config.name):
-            cast(Dense, layers[-1]).init = "zeros"  # the model starts as its skip path
-        layers = layers if loss is None else [*layers, *parameter_layers(loss, ops)]
-        needs_gradient = task.needs_input_gradient
-        model = model_of_layers(layers, config, shape, ops, precision, needs_gradient, chunks)
-        if task.fits(model.ends.output_shape):
-            if task.spec.apart:
-                task.spec = task.spec.taken_as(model.field_dtypes)
-            return model
-    raise task.refuse_model(config.name, model.ends.output_shape)
+    fields, shape = task.spec.fields if task.spec.apart else None, task.input_shape
+
+    def build(request: TrialRequest) -> Model:
+        for outputs in sizes:
+            layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
+            if len(layers) == 1 and isinstance(layers[0], PythonState):
+                layers[0].requested_outputs = outputs
+            if pass_request(layers, request) and search:
+                search.is_module = True
+            if task.spec.fitted.skip and not is_code(config.name):
+                cast(Dense, layers[-1]).init = "zeros"  # the model starts as its skip path
+            layers = layers if loss is None else [*layers, *parameter_layers(loss, ops)]
+            needs_gradient = task.needs_input_gradient
+            model = model_of_layers(layers, config, shape, ops, precision, needs_gradient, chunks)
+            try:
+                interface = settle_interface(model, task, request, search, config.name)
+            except ConfigError:
+                if outputs == sizes[-1]:
+                    raise
+            else:
+                break
+        if task.spec.apart:
+            task.spec = task.spec.taken_as(model.field_dtypes)
+        if interface != ModuleInterface():
+            whole.spec = replace(whole.spec, interface=interface)
+        return model
+
+    return search.run(whole, build) if search else build(recall_request(task.spec))
 
 
 def rebuild_for_data(config: Config, task: Task, ops: Ops, loss: LossConfig | None = None) -> Model:
@@ -370,7 +392,9 @@ def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
 
 
 def follow_series_order(loss: Loss, task: Task) -> Loss:
-    """Make a PyTorch loss take series in the order of the module."""
+    """Make a PyTorch loss take outputs and series in the form that the module returns."""
+    if hasattr(loss, "transposes_series") and hasattr(loss, "packed"):
+        loss.packed = task.spec.packed
     if task.spec.series_channels_first and hasattr(loss, "transposes_series"):
         loss.transposes_series = True
     return loss
@@ -382,6 +406,7 @@ def try_loss(
     output_shape: Shape,
     fields: Mapping[str, Field],
     samples: Arrays | None = None,
+    example: np.ndarray | None = None,
 ) -> None:
     """Call a custom loss on a small batch, so that its errors appear before training.
 
@@ -389,6 +414,7 @@ def try_loss(
         loss: The result of `build_chosen_loss`. A built-in loss is not tested.
         fields: The fields of the dataset, by name.
         samples: Samples of the dataset. If None, two all-zero samples are used.
+        example: Outputs of the model, which replace random ones if they are finite.
 
     Raises:
         ConfigError: It fails, returns no number, or has parameters that cannot be trained.
@@ -400,6 +426,8 @@ def try_loss(
     numbers = np.arange(len(next(iter(arrays.values()))))
     targets = task.targets(task.draw(arrays, numbers, (0, 0), 0))  # a window of a trajectory
     outputs = np.random.default_rng(0).random((len(targets), *output_shape)).astype(task.dtype)
+    if example is not None and np.isfinite(example).all():
+        outputs = np.resize(example, outputs.shape).astype(task.dtype)
     has_gaps = task.leaves_out and any(field.present < 1 for field in task.spec.target.fields)
     if has_gaps:
         targets.flat[0] = np.nan  # the samples may happen to be complete

@@ -58,6 +58,18 @@ if TYPE_CHECKING:
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 
 
+def _find_arguments(manifest: Manifest, config: Config) -> FieldArguments | None:
+    """Return the arguments of a model that gets its input fields separately; else None."""
+    arguments: FieldArguments | None = getattr(config.model.chosen, "arguments", None)
+    if arguments is not None or config.data.feature or config.task.name == "rollout":
+        return arguments
+    # `forward(x, mask=None)` takes one array, unless the dataset has features of both names.
+    arguments = getattr(config.model.chosen, "all_arguments", None)
+    features = [name for name, field in manifest.fields.items() if field.role == "feature"]
+    chosen = arguments.choose(features, None) if arguments else ()
+    return arguments if len(chosen) > 1 and set(chosen) <= set(features) else None
+
+
 def choose_model_fields(
     manifest: Manifest, config: Config
 ) -> tuple[dict[str, Field], dict[str, Field]]:
@@ -67,7 +79,7 @@ def choose_model_fields(
         DataError: The dataset lacks a field that the run needs.
     """
     where = ", ".join(config.data.folders)
-    arguments: FieldArguments | None = getattr(config.model.chosen, "arguments", None)
+    arguments = _find_arguments(manifest, config)
     wanted = config.data.feature
     if config.task.name != AUTO:
         wanted = TASKS[config.task.name].choose_features(config.task.options, manifest, wanted)
@@ -120,7 +132,7 @@ def choose_task(
     features, labels = map(arrangement.view, stored)
     if config.augment.entries:
         _note_misplaced(features)
-    is_apart = getattr(config.model.chosen, "arguments", None) is not None
+    is_apart = _find_arguments(manifest, config) is not None
     constants = [] if is_apart or config.task.name == "rollout" else find_constants(stored[0])
     gridded = {name: field for name, field in features.items() if name not in constants}
     name, options = config.task.decide(config.loss.name, gridded or features, labels)

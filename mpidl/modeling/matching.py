@@ -319,7 +319,13 @@ def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> st
     inputs = describe(task.input_shape, spec.features)
     if spec.apart:
         shapes = zip(spec.features, spec.fields.values(), strict=True)
-        inputs = ", ".join(f"{field.name} {describe(shape, [field])}" for field, shape in shapes)
+        scalars = spec.interface.scalars if spec.interface else ()
+        inputs = ", ".join(
+            f"{field.name} {'(n,)' if field.name in scalars else describe(shape, [field])}"
+            for field, shape in shapes
+        )
+    if spec.packed:
+        return f"shapes: the model gets {inputs} and returns {spec.packed.structure}"
     last = "class" if spec.target.classes else "channel"
     outputs = describe(model.ends.output_shape, spec.target.fields or spec.features, last)
     return f"shapes: the model gets {inputs} and returns {outputs}".removesuffix(",")

@@ -229,13 +229,16 @@ class UnitConverter:
         task = self.task
         if self._target_scales:
             mean, std = self._target_scales
+            outputs = task._select_prediction(outputs)
             values: Array = outputs.reshape(-1, std.size).astype(np.float64)
             values *= std
             values += mean
             return values.astype(task.dtype, copy=False).reshape(len(outputs), *self._target_shape)
         host = self.ops.to_host(outputs)
         if task.gives_tokens or self.spec.task == "classification":
-            return self.ops.to_device(softmax(host, task.probability_dtype))
+            return self.ops.to_device(
+                softmax(task._select_prediction(host), task.probability_dtype)
+            )
         predictions = task.predictions(host)
         if "probability" in predictions:
             return self.ops.to_device(predictions["probability"])

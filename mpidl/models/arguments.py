@@ -38,8 +38,12 @@ class FieldArguments:
     optional: frozenset[str] = frozenset()
 
     @classmethod
-    def of(cls, function: Callable[..., Any]) -> Self | None:
-        """Return the inputs of a module class or model function; None if it takes one array."""
+    def of(cls, function: Callable[..., Any], *, counts_optional: bool = False) -> Self | None:
+        """Return the inputs of a module class or model function; None if it takes one array.
+
+        Args:
+            counts_optional: Whether `forward(x, mask=None)` has several inputs too.
+        """
         first = next(iter(inspect.signature(function).parameters), "")
         if not inspect.isclass(function) and first == FIELDS:
             return cls()
@@ -55,7 +59,7 @@ class FieldArguments:
         optional = frozenset(
             parameter.name for parameter in positional if parameter.default is not parameter.empty
         )
-        if len(positional) - len(optional) > 1:
+        if len(positional) - len(optional) > 1 or (counts_optional and len(positional) > 1):
             return cls(tuple(parameter.name for parameter in positional), optional)
         kind = _hints(forward).get(positional[0].name) if positional else None
         return cls() if (typing.get_origin(kind) or kind) in (dict, Mapping) else None

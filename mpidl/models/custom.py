@@ -135,6 +135,7 @@ class OwnModel:
         split: Tensor-parallel sharding rules.
         Options: The settings derived from the signature.
         arguments: The arguments of a model with several inputs, or None if it takes one array.
+        all_arguments: Like `arguments`, but also if all inputs after the first are optional.
     """
 
     def __init__(self, code: Code, function: Callable[..., Any]) -> None:
@@ -144,6 +145,7 @@ class OwnModel:
         self.sizes: Mapping[str, Mapping[str, Any]] = getattr(function, "sizes", {})
         self.split: Mapping[str, Split] = getattr(function, "split", {})
         self.arguments = FieldArguments.of(function)
+        self.all_arguments = self.arguments or FieldArguments.of(function, counts_optional=True)
         self._opened_on_import = self._opened = code.opened_files()
         self._names = set(parameters_of(function))
         taken = TAKEN | dict.fromkeys(self._positional(), "")
@@ -378,9 +380,9 @@ class OwnModel:
         """Return the mapping of fields to module arguments, or None for one tensor."""
         from mpidl.nn.torch.tensors import Arguments
 
-        if self.arguments is None:
+        if self.all_arguments is None or not fields:
             return None
-        names = self.arguments.match(list(fields), self.code.name)
+        names = self.all_arguments.match(list(fields), self.code.name)
         return Arguments(dict(fields), names, getattr(fields, "dtypes", {}))
 
     def _as_layer(

@@ -81,4 +81,7 @@ def say_remarks(model: Model) -> None:
             logger.info(layer.remark)
         if layer.unused:
             names = ", ".join(layer.unused[:5]) + (", ..." if len(layer.unused) > 5 else "")
-            logger.info(f"no output depends on these parameters, which are not trained: {names}")
+            logger.info(
+                "no output of the dry run depends on these parameters; unless other samples reach "
+                f"them, they are not trained: {names}"
+            )

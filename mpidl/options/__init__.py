@@ -228,6 +228,11 @@ def _missing(place: Place, key: str, kind: Any) -> ConfigError:
         return place.error(f"the section [{name}] is missing", key, remedy=remedy)
     section = ".".join(place.path)
     example = f'add {key} = "..." to the section [{section}], or --set {name}=...'
+    if section == "loss":
+        example += (
+            ". A loss gets only (outputs, targets) from a batch: wrap it in such a function, or "
+            "give the module a training_step"
+        )
     return place.error(f"{name!r} is missing", key, remedy=example)
 
 

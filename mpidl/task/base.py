@@ -316,10 +316,7 @@ class Task(ABC):
 
     def for_part(self, size: Shape) -> Task | None:
         """Return the task for parts of the samples with this spatial shape; None if it has none."""
-        shapes = {}
-        for field in self.spec.gridded_features:
-            sizes = dict(zip(field.order, size, strict=False))
-            shapes[field.name] = tuple(sizes.get(axis, n) for axis, n in enumerate(field.shape))
+        shapes = {field.name: _on_grid(field, size).shape for field in self.spec.gridded_features}
         part = regrid(self, shapes)
         return part if part.input_shape == (*size, self.input_shape[-1]) else None
 
@@ -432,7 +429,20 @@ class Task(ABC):
         Args:
             outputs: (n, ...) model outputs on the host.
         """
+        outputs = self._select_prediction(outputs)
         return Scored(self._restore_outputs(outputs), self._metric_targets(arrays), result, arrays)
+
+    def _select_prediction(self, outputs: Any) -> Any:
+        """Return the part of the model's host or device outputs that predicts the targets."""
+        packed = self.spec.packed
+        return packed.select(outputs) if packed else outputs
+
+    def _list_other_outputs(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
+        """Return a module's further outputs by name, unchanged."""
+        if (packed := self.spec.packed) is None:
+            return {}
+        parts = packed.structure.split(outputs)
+        return {name: np.array(parts[index]) for name, index in packed.name_others().items()}
 
     def _restore_outputs(self, outputs: Any) -> Any:
         """Convert host or device outputs to the units of the targets, without losing precision."""
@@ -525,6 +535,8 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
     spec = task.spec
     if spec.fitted.fixes_shape:
         return task
+    if spec.apart:
+        return resize_inputs(task, shapes)
     if spec.has_constants:
         return _regrid_constants(task, shapes)
     first = spec.features[0]
@@ -532,7 +544,7 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
     axes = len(first.shape) - (len(first.shape) != 2 or spec.layout != "image")
     if any(field.axes for field in (*spec.features, *spec.target.fields)):
         return _regrid_named(task, shapes)
-    if task.gives_tokens or spec.apart or axes < 1 or new[:axes] == first.shape[:axes]:
+    if task.gives_tokens or axes < 1 or new[:axes] == first.shape[:axes]:
         return task
 
     def resize(field: FieldSpec) -> FieldSpec:
@@ -550,6 +562,49 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
         layout = spec.layout if len(labels) > 1 else "series"
         target = replace(target, shape=join_shapes([field.shape for field in labels], layout))
     return type(task)(task.options, replace(spec, features=features, target=target))
+
+
+def resize_inputs(task: Task, shapes: Mapping[str, Shape], *, are_ids: bool = False) -> Task:
+    """Implement `regrid` for inputs that a model takes separately, or as one sequence of ids.
+
+    Only the normalization limits their sizes; the model's own trial decides the rest. A target
+    that `shapes` lacks follows the input whose leading axes it has.
+    """
+    spec = task.spec
+    features = []
+    grids: dict[Shape, Shape] = {}
+    for field in spec.features:
+        resized = replace(field, shape=shapes.get(field.name, field.shape))
+        if len(resized.shape) != len(field.shape):
+            return task
+        old, new = field.model_shape, resized.model_shape
+        is_scaled_by_channel = max(len(field.mean), len(field.missing)) > 1 and not are_ids
+        if old[-1:] != new[-1:] and (field.columns or is_scaled_by_channel):
+            return task
+        if changed := [axis for axis in range(len(old)) if old[axis] != new[axis]]:
+            grids[old[: changed[-1] + 1]] = new[: changed[-1] + 1]
+        features.append(resized)
+    if not grids:
+        return task
+    target = spec.target
+    for old, new in grids.items():
+        are_on_grid = (
+            f.model_shape[: len(old)] == old and shapes.get(f.name) != f.shape
+            for f in target.fields
+        )
+        is_scaled_by_step = target.shape == old and any(len(f.mean) > 1 for f in target.fields)
+        if all(are_on_grid) and not is_scaled_by_step:
+            labels = tuple(_on_grid(field, new) for field in target.fields)
+            shape = target.shape and (*new, *target.shape[len(new) :])
+            target = replace(target, fields=labels, shape=shape)
+            break
+    return type(task)(task.options, replace(spec, features=tuple(features), target=target))
+
+
+def _on_grid(field: FieldSpec, grid: Shape) -> FieldSpec:
+    """Return a field whose leading axes, in the model's order, have the sizes of `grid`."""
+    sizes = dict(zip(field.order, grid, strict=False))
+    return replace(field, shape=tuple(sizes.get(n, size) for n, size in enumerate(field.shape)))
 
 
 def _regrid_constants(task: Task, shapes: Mapping[str, Shape]) -> Task:
@@ -588,7 +643,7 @@ def fit_sample(task: Task, shapes: Mapping[str, Shape], where: str) -> Task:
 def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
     """Implement `regrid` for fields that the task rearranges by the names of their axes."""
     spec = task.spec
-    if spec.apart or any(len(shapes.get(f.name, ())) != len(f.shape) for f in spec.features):
+    if any(len(shapes.get(f.name, ())) != len(f.shape) for f in spec.features):
         return task
     features = tuple(replace(field, shape=shapes[field.name]) for field in spec.features)
     rank = len(features[0].arrangement.space) if features[0].permutation else 2
@@ -597,9 +652,7 @@ def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
     old, new = (fields[0].model_shape[:rank] for fields in (spec.features, features))
 
     def resize(field: FieldSpec) -> FieldSpec:
-        is_on_grid = field.model_shape[:rank] == old
-        sizes = dict(zip(field.order, new, strict=False)) if is_on_grid else {}
-        return replace(field, shape=tuple(sizes.get(n, size) for n, size in enumerate(field.shape)))
+        return _on_grid(field, new) if field.model_shape[:rank] == old else field
 
     if features == spec.features or (
         task.needs_label and features != tuple(map(resize, spec.features))

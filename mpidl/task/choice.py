@@ -55,6 +55,9 @@ class TaskConfig(Choice, frozen=True):
         linear_path: Fit ridge or logistic regression before training, and add it to the model's
             outputs. A built-in model starts as this linear model, which stays `best.h5` until it
             is beaten. A custom model adds its initial outputs, so it has no such checkpoint.
+        prediction: The output that metrics and baselines score, if a module with a custom loss has
+            multiple outputs, such as a mean and a variance: a position in a tuple, a key of a dict,
+            or a column of a single tensor (docs/reference/pytorch.md#several-outputs).
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS
@@ -66,6 +69,7 @@ class TaskConfig(Choice, frozen=True):
     maximize: tuple[str, ...] | None = None
     predict_change: bool | Literal["auto"] | None = None
     linear_path: bool | Literal["auto"] | None = None
+    prediction: int | str | None = None
 
     @property
     def _has_open_options(self) -> bool:

@@ -44,8 +44,13 @@ class ClassTask(Task):
         return [self.classes]
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        probability = softmax(outputs, self.probability_dtype)
-        return {"label": probability.argmax(axis=-1), "probability": probability}
+        logits = self._to_stored_order(self._select_prediction(outputs))
+        probability = softmax(logits, self.probability_dtype)
+        others = self._list_other_outputs(outputs)
+        return {"label": probability.argmax(axis=-1), "probability": probability, **others}
+
+    def _to_stored_order(self, logits: NDArray[Any]) -> NDArray[Any]:
+        return logits
 
 
 class Classification(ClassTask):
@@ -300,12 +305,14 @@ class Multilabel(Task):
         return [MultilabelF1(self.labels, math.log(threshold / (1 - threshold)))]
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        logits = outputs.reshape(len(outputs), self.labels).astype(np.float64)
+        logits = self._select_prediction(outputs).reshape(len(outputs), self.labels)
+        logits = logits.astype(np.float64)
         # The sigmoid, in a form that does not overflow
         probability = (0.5 * (1 + np.tanh(logits / 2))).astype(self.probability_dtype)
         return {
             "label": (probability > self.options.threshold).astype(np.uint8),
             "probability": probability,
+            **self._list_other_outputs(outputs),
         }
 
 
@@ -410,10 +417,10 @@ class Segmentation(ClassTask):
             return ()
         return (*np.argsort(spatial).tolist(), len(spatial))
 
-    def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
+    def _to_stored_order(self, logits: NDArray[Any]) -> NDArray[Any]:
         if order := self.stored_order:
-            outputs = np.ascontiguousarray(outputs.transpose(0, *(axis + 1 for axis in order)))
-        return super().predictions(outputs)
+            return np.ascontiguousarray(logits.transpose(0, *(axis + 1 for axis in order)))
+        return logits
 
     def make_metrics(self) -> list[Metric]:
         return [ConfusionMatrix(self.classes, regions=True)]

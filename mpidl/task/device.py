@@ -94,6 +94,7 @@ def score_outputs(
     is_large = outputs.size > blocks.HOST_ELEMENTS and is_built_in(task)
     if is_overridden or not (ops.memory or is_large):
         return task.scored(ops.to_host(outputs), result, arrays)
+    outputs = task._select_prediction(outputs)
     scored = object.__new__(_DeviceScored)
     vars(scored).update(result=result, arrays=arrays, _task=task, _ops=ops, _device_outputs=outputs)
     return scored

@@ -225,6 +225,7 @@ class Regression(Task):
 
     def _predict_values(self, outputs: NDArray[Any]) -> NDArray[Any]:
         """Return the outputs in the data's units and in `dtype`."""
+        outputs = self._select_prediction(outputs)
         return map_blocks(self._to_data_units, outputs.reshape(-1, *self.shape), self.dtype)
 
     def make_metrics(self) -> list[Metric]:
@@ -243,4 +244,6 @@ class Regression(Task):
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
         values = self._predict_values(outputs)
         fields = self.spec.target.fields
-        return {"value": fields[0].from_model(values) if len(fields) == 1 else values}
+        if len(fields) == 1:
+            values = fields[0].from_model(values)
+        return {"value": values, **self._list_other_outputs(outputs)}

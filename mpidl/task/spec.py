@@ -26,6 +26,7 @@ from mpidl.data.schema.plan import (
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
+from mpidl.nn.module_interface import ModuleInterface, PackedOutputs
 from mpidl.nn.specs import Shape as Shape
 from mpidl.task.log_scale import FittedLog, LogScale, join_logs
 from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms, fill_forward, find_imputed
@@ -320,6 +321,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         step_data: For a custom step on a stored dataset, how to make its batches from new files.
         series_channels_first: The value of `model.series_channels_first`, if it is true.
         has_former_plan: True if a release up to 0.9.0 has read the training files.
+        interface: How a PyTorch module is called, unless it follows mpidl's convention.
     """
 
     task: str
@@ -336,6 +338,17 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     step_data: StepData | UnsetType = UNSET
     series_channels_first: bool | UnsetType = UNSET
     has_former_plan: bool | UnsetType = UNSET
+    interface: ModuleInterface | UnsetType = UNSET
+
+    @property
+    def packed(self) -> PackedOutputs | None:
+        """The outputs of a module that returns more than the prediction."""
+        return self.interface.outputs if self.interface else None
+
+    @property
+    def needs_samples(self) -> bool:
+        """Whether the model is a module that fails on made-up samples."""
+        return bool(self.interface and self.interface.needs_samples)
 
     @property
     def fitted(self) -> InputTransforms:

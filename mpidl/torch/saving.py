@@ -25,6 +25,7 @@ from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.model_source import name_model
+from mpidl.modeling.module_search import InterfaceSearch
 from mpidl.modeling.preprocessing_notes import doubt_logits
 from mpidl.modeling.python_state import describe_module_call, python_state_of
 from mpidl.models.defaults import shorten
@@ -176,7 +177,7 @@ def _rebuild(
             what = "y is required, unless the module is a language model"
             remedy = "pass the targets of x too: save_model(folder, module, x, y)"
             raise DataError(what, where=WHERE, remedy=remedy) from error
-        filled = build_for_data(config.model, task, NumpyOps())
+        filled = build_for_data(config.model, task, NumpyOps(), search=InterfaceSearch(config))
         if find_module_source(filled) is None:
             raise ConfigError(
                 f"model={config.model.name!r} must construct a PyTorch module",

@@ -61,6 +61,7 @@ from mpidl.modeling.matching import (
     measure_run_levels,
     settle_run_transforms,
 )
+from mpidl.modeling.module_search import InterfaceSearch, log_interface, note_unpassed_fields
 from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.modeling.size_notes import note_size_limits
 from mpidl.modeling.units import warn_of_unresolved_labels
@@ -489,13 +490,19 @@ def _match_task_and_model(
     resumed_orders: Sequence[tuple[int, ...]],
 ) -> tuple[Task, Model]:
     def build(task: Task) -> Model:
+        search = InterfaceSearch(config)
+        precision = config.train.precision
+        if is_code(config.model.name):
+            from mpidl.modeling.samples import offer_samples
+
+            note_unpassed_fields(task, config, reader.manifest)
+            search.samples = offer_samples(reader, task, config)
         if division is None:
-            return build_for_data(config.model, task, ops, config.train.precision, None, loss)
+            return build_for_data(config.model, task, ops, precision, None, loss, search)
         from mpidl.train.step.divided import check_divisible
 
         check_divisible(config, task)
-        precision = config.train.precision
-        return build_for_data(config.model, task, ops, precision, division.divide, loss)
+        return build_for_data(config.model, task, ops, precision, division.divide, loss, search)
 
     task, model = build_task_and_model(config, reader, levels, build, transforms, resumed_orders)
     if task.spec.tiles and "patch" not in config.augment.entries:
@@ -510,6 +517,7 @@ def _match_task_and_model(
 
         verify_conversion(reader, task, model)
     say_remarks(model)
+    log_interface(task, config)
     by_channel = config.data.normalize != "field" and config.data.std is None
     note_size_limits(
         task.spec, reader.manifest, by_channel=by_channel, has_held_out=bool(config.data.held_out)

@@ -173,7 +173,8 @@ def _build_loss(
         reader.verify_together(choose_trial_rows(len(reader), task, shape))
     with context.fail_together("trying the loss"):
         samples = read_trial_samples(reader, task, shape) if is_read else None
-        try_loss(loss, task, shape, reader.fields, samples)
+        example = getattr(model.layers[0], "example_outputs", None)
+        try_loss(loss, task, shape, reader.fields, samples, example)
     if loss.is_own and task.spec.target.weights:
         logger.info("data.spatial_weights applies to the metrics, but not to a custom loss")
     if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):

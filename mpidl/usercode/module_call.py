@@ -20,6 +20,7 @@ class ModuleCall(msgspec.Struct, frozen=True):
         outputs: The number of outputs for which the module was constructed.
         is_converted: Whether the module runs only after its conversion to float32.
         validation_samples: The size of the run's validation set; 0 if it has none.
+        lazy_shapes: The shapes of its tensors, if only real samples could create its lazy ones.
     """
 
     shape: _Sizes
@@ -40,3 +41,4 @@ class ModuleCall(msgspec.Struct, frozen=True):
     created: _Count
     validation_samples: _Count = 0
     is_contiguous: bool | msgspec.UnsetType = msgspec.UNSET  # stored only if it is true
+    lazy_shapes: dict[str, _Sizes] | msgspec.UnsetType = msgspec.UNSET

@@ -57,6 +57,7 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
         fresh: Any = config.chosen(loss.ops, **asdict(config.options))
         fresh.has_weights = loss.has_weights
         fresh.transposes_series = getattr(loss, "transposes_series", False)
+        fresh.packed = getattr(loss, "packed", None)
         return CustomCriterion(fresh)
     if name == "cross_entropy":
         return partial(_cross_entropy, loss)

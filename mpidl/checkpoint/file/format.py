@@ -309,9 +309,9 @@ def _has_custom_code(config: Settings) -> bool:
 FEATURES = {
     LOG_VERSION: VersionFeatures(
         "0.13",
-        ("data.log",),
+        ("data.log", "task.prediction"),
         in_settings=_has_values_of_0_13,
-        in_inputs=lambda spec: bool(spec.opener) or has_parts_of_0_13(spec.plan),
+        in_inputs=lambda spec: bool(spec.opener or spec.interface) or has_parts_of_0_13(spec.plan),
     ),
     LOOP_STATE_VERSION: VersionFeatures("0.12"),
     SPATIAL_VERSION: VersionFeatures(

@@ -14,7 +14,7 @@ from mpidl.comm.context import single_rank
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.errors import MpidlError
+from mpidl.errors import ConfigError, MpidlError
 from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
@@ -63,7 +63,12 @@ def list_probes(
         ids: The vocabulary size, if the model takes ids.
     """
     draw = partial(_draw_samples, task, ids)
-    probes = [*real_probes(samples), *random_probes(draw), *_list_bends(task, dtypes, ids)]
+    probes = real_probes(samples)
+    if not task.spec.needs_samples:
+        probes += [*random_probes(draw), *_list_bends(task, dtypes, ids)]
+    elif not probes:
+        what = "cannot verify the export, because the module fails on generated inputs"
+        raise ConfigError(what, option="--samples", remedy="add --samples DATA")
     return [
         Probe(title, {name: _cast(batch[name], dtype) for name, dtype in dtypes.items()})
         for title, batch in probes

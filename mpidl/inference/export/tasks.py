@@ -65,6 +65,10 @@ def join_rows(graph: OperatorGraph, x: Value) -> Value:
 def convert_predictions(graph: OperatorGraph, task: Task, outputs: Value) -> Predictions:
     """Add the task's postprocessing and return its predictions by name."""
     graph.scope = "predictions"
+    if packed := task.spec.packed:
+        places = task._select_prediction(np.arange(outputs.shape[0])[None]).reshape(-1)
+        name = graph.node("Gather", [outputs.name, graph.typed_constant(places, np.int64)], axis=1)
+        outputs = graph.as_samples(Value(name, places.shape), packed.prediction_shape)
     convert, names = _converter(PREDICTORS, task)
     predictions: Predictions = convert(graph, task, outputs)
     return {name: predictions[name] for name in names}

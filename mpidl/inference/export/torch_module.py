@@ -134,7 +134,8 @@ def _input_dtypes(layer: TorchModule) -> list[str]:
 
 def _example(layer: TorchModule, shape: Shape, samples: int) -> tuple[Any, ...]:
     pairs = zip(layer.field_shapes.values() or [shape], _input_dtypes(layer), strict=True)
-    return tuple(torch.zeros(samples, *size, dtype=getattr(torch, dtype)) for size, dtype in pairs)
+    fill = torch.ones if layer.arguments.needs_samples else torch.zeros
+    return tuple(fill(samples, *size, dtype=getattr(torch, dtype)) for size, dtype in pairs)
 
 
 def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:

@@ -373,7 +373,10 @@ def follow_samples(
     Raises:
         ShapeError: The samples have a size that the model cannot adapt to.
     """
-    if type(predictor) is not Predictor or len(predictor.task.input_shape) < 2:
+    if type(predictor) is not Predictor:
+        return
+    has_ids = predictor.inputs.ids and not predictor.task.gives_tokens
+    if len(predictor.task.input_shape) < 2 and not (predictor.spec.apart or has_ids):
         return
     look = f"looking at {', '.join(map(str, paths))}"
     shapes = context.on_root(lambda: _shapes(paths, predictor.spec, options or {}), look, Shapes)

@@ -55,6 +55,7 @@ from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
 from mpidl.log import WarningText, logger
+from mpidl.modeling.module_search import describe_output_units
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
 from mpidl.task.spec import StepData, plan_for_new_files
@@ -117,6 +118,9 @@ class WorkChooser:
                 wanted, ops = settings.outputs, predictor.scoring_ops
                 self._outputs = [] if wanted is None else choose_outputs(wanted, predictor)
                 self._loss = predictor.build_loss(ops) if settings.metrics else None
+                units = describe_output_units(predictor.task)
+                if units and self._outputs and context.is_root:
+                    logger.notice(units)
 
     def choose_data(self, paths: Sequence[Path]) -> DataChoice:
         """Return the data that the paths name."""

@@ -18,6 +18,9 @@ def check_settings(config: Config) -> None:
     """
     features = RunFeatures(config)
     features.check(features.describe_step(has_step=True))
+    if config.task.prediction is not None:
+        what = "a module with training_step computes its own metrics and predictions"
+        raise ConfigError(what, setting="task.prediction", remedy="remove task.prediction")
 
 
 def check_standard(config: Config, model: Model) -> None:

@@ -18,11 +18,13 @@ from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn.frozen import LOSS
 from mpidl.nn.layer import Backward, Layer, Runtime, ShapePreserving
 from mpidl.nn.losses.base import Loss, LossResult, squeeze
+from mpidl.nn.module_interface import OR_STEP, PackedOutputs
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import graph_nodes
 from mpidl.nn.torch.device import device_of
+from mpidl.nn.torch.packing import unpack_outputs
 from mpidl.nn.torch.snapshot.walk import display_name
 from mpidl.nn.torch.state import stored
 from mpidl.nn.torch.step.split import find_split_difference
@@ -67,6 +69,7 @@ class TorchLoss(Loss, PythonState):
     capturable = False
     is_own = True
     transposes_series = False  # see `Arguments`
+    packed: PackedOutputs | None = None
 
     def __init__(
         self,
@@ -110,6 +113,7 @@ class TorchLoss(Loss, PythonState):
         self.is_reproducible = not self._attributes.unstable
         trial._is_trial, trial.has_weights = True, self.has_weights
         trial.transposes_series = self.transposes_series
+        trial.packed = self.packed
         try:
             call(trial)
         except MpidlError as error:
@@ -149,10 +153,11 @@ class TorchLoss(Loss, PythonState):
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
         samples, xp = len(outputs), self.ops.xp
         classes = targets.dtype.kind != "f"
-        positions = math.prod(outputs.shape[1 : -1 if classes else None])
+        prediction = self.packed.select(outputs) if self.packed else outputs
+        positions = math.prod(prediction.shape[1 : -1 if classes else None])
         if not samples:
             return LossResult(xp.zeros_like(outputs), 0, xp.zeros(0, outputs.dtype))
-        if not classes and squeeze(outputs.shape) == squeeze(targets.shape):
+        if not (classes or self.packed) and squeeze(outputs.shape) == squeeze(targets.shape):
             targets = targets.reshape(outputs.shape)  # (n,) and (n, 1) would give (n, n)
         self.has_trained = True
         with self._device.working(), self._layer.computing() if self._layer else nullcontext():
@@ -174,7 +179,7 @@ class TorchLoss(Loss, PythonState):
                 mean = value.detach() * (factor / divisor) if divisor else x.new_zeros(())
             losses = mean.to(x.dtype).expand(samples * positions)
             gradient, rows = (to_array(tensor, self._device) for tensor in (slope, losses))
-        correct = _correct(outputs, targets) if classes else None
+        correct = _correct(prediction, targets) if classes else None
         weight = None if count is None else count * positions
         return LossResult(gradient, samples, rows, positions, correct, weight=weight)
 
@@ -222,6 +227,11 @@ class TorchLoss(Loss, PythonState):
 
     def call_function(self, outputs: torch.Tensor, targets: torch.Tensor) -> object:
         """Call the user's function, with series in the order of the module."""
+        if self.packed:
+            if self.transposes_series:
+                targets = transpose_series(targets)
+            unpacked = unpack_outputs(self.packed.structure, outputs)
+            return self.function(unpacked, contiguous_copy(targets))
         if self.transposes_series and outputs.dim() == 3:
             outputs, targets = transpose_series(outputs), transpose_series(targets)
         if self._is_contiguous:
@@ -305,10 +315,16 @@ class TorchLoss(Loss, PythonState):
     def _explain(self, error: BaseException, x: torch.Tensor, targets: torch.Tensor) -> ConfigError:
         remedy = "correct the code at the line shown"
         if failures.is_shape_mismatch(error):
+            outputs = self.packed.structure if self.packed else f"outputs of shape {tuple(x.shape)}"
             remedy = (
-                f"make it take outputs of shape {tuple(x.shape)} and targets of shape "
+                f"make it take {outputs} and targets of shape "
                 f"{tuple(targets.shape)}; images have their channels second"
             )
+        elif isinstance(error, TypeError | AttributeError):
+            remedy += ", or wrap the loss in a function of (outputs, targets)"
+            if self.packed:
+                remedy += f", whose outputs are {self.packed.structure}"
+            remedy += f"; {OR_STEP}"
         cause = failures.describe_failure(error, self.function)
         return self._rejected(f"the loss fails: {cause}", remedy)
 

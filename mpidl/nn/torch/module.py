@@ -21,7 +21,7 @@ from mpidl.backend import Array, Ops
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
-from mpidl.nn.layers.containers import FieldBatch
+from mpidl.nn.module_interface import TrialRequest
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.torch.batch_norm import (
@@ -47,13 +47,10 @@ from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, Change, decode_state, export_state
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.factory import WIDE, flat_tensors, move_module
-from mpidl.nn.torch.tracking.recorded_trial import record_trial
 from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import Export, PythonState, list_names
-
-PLACEHOLDER_SAMPLES = 2  # dummy samples for a rank without data; batch norm needs more than one
 
 _NOTHING = nullcontext()
 
@@ -190,6 +187,10 @@ class TorchModule(Layer, PythonState):
         self._blueprint.device = device_of(ops)
         self._blueprint.precision = precision
 
+    def try_with(self, request: TrialRequest) -> None:
+        """Give the test passes an interface, and access to real samples."""
+        self._blueprint.request(request)
+
     def _try(self, shape: Shape) -> ModuleTrial:
         is_first = not self._blueprint.trials
         trial = self._blueprint.trial(shape)
@@ -203,6 +204,8 @@ class TorchModule(Layer, PythonState):
             self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
             self.evaluation_error = trial.evaluation_error
             self._bound = trial.bound
+            self.needs_scalars = trial.needs_scalars
+            self.example_outputs = trial.example
             self.counts_passes = self._blueprint.ignores_samples
             self.is_reproducible = not self._blueprint.unstable
             self.has_batch_statistics |= trial.has_batch_statistics
@@ -212,8 +215,7 @@ class TorchModule(Layer, PythonState):
     def describe_call(self) -> ModuleCall | None:
         if not self.requested_outputs:  # a custom step calls the module itself
             return None
-        is_converted = self._blueprint.factory.cast == torch.float32
-        return record_trial(self._trial, self.requested_outputs, is_converted=is_converted)
+        return self._blueprint.record(self._trial, self.requested_outputs)
 
     def find_harmless(self) -> frozenset[str]:
         """Return `harmless` as training passes show it, which inference has not run."""
@@ -491,7 +493,7 @@ class TorchModule(Layer, PythonState):
         with self._device.working(), self._binding.gathering():
             batch = x
             if this.absent:
-                batch = self._dummy_batch(x)
+                batch = self._trial.input.make_placeholder(x, self.ops)
             # A module that keeps its input would see the next batch in the same memory.
             copy = self._trial.effects.has_changes
             inputs = self.arguments.tensors(batch, self.input_dtype, self._device, copy=copy)
@@ -667,12 +669,3 @@ class TorchModule(Layer, PythonState):
         order = self._norm_order
         if self.needs_collective and order is not None and order.checks_end(direction):
             self._compare_norms(f"the end of the {direction} pass", direction)
-
-    def _dummy_batch(self, x: Any) -> Any:
-        """Return dummy samples for a rank without data that must join the collectives."""
-        if isinstance(x, FieldBatch):
-            return FieldBatch({name: self._dummy_batch(array) for name, array in x.arrays.items()})
-        shape = (PLACEHOLDER_SAMPLES, *x.shape[1:])
-        if x.dtype.kind != "f":
-            return self.ops.to_device(np.zeros(shape, x.dtype))
-        return self.ops.to_device(np.random.default_rng(0).random(shape).astype(x.dtype))

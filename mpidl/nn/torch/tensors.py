@@ -23,6 +23,7 @@ from mpidl.backend import Array
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape, has_channels_second
 from mpidl.nn.torch.device import PROCESSORS, TorchDevice
+from mpidl.nn.torch.packing import OutputPacker
 
 BYTE = np.dtype(np.uint8)
 _MEMORY = ctypes.c_char * (1 << 46)  # one type for all lengths, because creating a type is slow
@@ -169,6 +170,8 @@ class Arguments:
         adds_channel: Whether the module itself adds the channel axis to a volume.
         transposes_series: Whether the module takes and returns series as (n, channels, time).
         is_contiguous: Whether the module needs contiguous inputs, as `x.view(n, -1)` does.
+        scalars: See `ModuleInterface`, also for `needs_samples`.
+        packer: Turns the module's result into one tensor, if it is more than the prediction.
     """
 
     fields: Mapping[str, Shape] = field(default_factory=dict)
@@ -177,6 +180,9 @@ class Arguments:
     adds_channel: bool = False
     transposes_series: bool = False
     is_contiguous: bool = False
+    scalars: tuple[str, ...] = ()
+    needs_samples: bool = False
+    packer: OutputPacker | None = None
 
     def choices(self) -> Iterator[Arguments]:
         """Yield the input dtype combinations to try on the module, the most likely first."""
@@ -227,9 +233,18 @@ class Arguments:
                 inputs = {name: transpose_series(inputs[name]) for name in self.fields}
             else:
                 inputs = transpose_series(inputs)
-            outputs = Arguments(self.fields, self.names).call(module, inputs)
-            return transpose_series(outputs) if hasattr(outputs, "dim") else outputs
-        if self.adds_channel:
+        outputs = self._pass_inputs(module, inputs)
+        if self.packer is not None:
+            first = inputs[next(iter(self.fields))] if self.fields else inputs
+            return self.packer.pack(outputs, first)
+        if self.transposes_series and hasattr(outputs, "dim"):
+            return transpose_series(outputs)
+        return outputs
+
+    def _pass_inputs(self, module: Any, inputs: Any) -> Any:
+        if self.scalars and self.fields:
+            inputs = {**inputs, **{name: inputs[name][:, 0] for name in self.scalars}}
+        elif self.scalars or (self.adds_channel and not self.transposes_series):
             return module(inputs[:, 0])
         if not self.names:
             return module(dict(inputs) if self.fields else inputs)

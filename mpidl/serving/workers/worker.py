@@ -279,15 +279,14 @@ class ServedModel:
             for f in predictor.spec.features
         )
         walk = () if predictor.spec.apart else predictor.model.walk()
-        zeros = {spec.name: np.zeros((1, *spec.shape), spec.dtype) for spec in inputs}
-        columns = self._columns(zeros)
+        columns = self._try_outputs(inputs, 1)
         values = predictor.model.parameters.values
         vocabulary = next(
             (layer.rows for layer in walk if isinstance(layer, (Embedding, DividedVocabulary))), 0
         )
         outputs = tuple(describe_tensor(name, array) for name, array in columns.items())
         rows = load.max_batch_size or 1  # allocate its memory before the first request
-        self._columns({n: np.zeros((rows, *a.shape[1:]), a.dtype) for n, a in zeros.items()})
+        self._try_outputs(inputs, rows)
         return Loaded(
             inputs,
             outputs,
@@ -307,8 +306,14 @@ class ServedModel:
             model_eos_tokens(predictor.config.model),
         )
 
-    def _columns(self, arrays: dict[str, NDArray[Any]]) -> Columns:
-        return compute(self.outputs, self._pass(arrays))
+    def _try_outputs(self, inputs: tuple[TensorSpec, ...], rows: int) -> Columns:
+        """Return the outputs for made-up samples; if the model needs real ones, for zeros."""
+        predictor = self.predictor
+        fill = np.ones if predictor.spec.needs_samples else np.zeros
+        passed = self._pass({spec.name: fill((rows, *spec.shape), spec.dtype) for spec in inputs})
+        if predictor.spec.needs_samples:
+            passed.outputs = np.zeros((rows, *predictor.shape), predictor.task.dtype)
+        return compute(self.outputs, passed)
 
     def _pass(self, arrays: dict[str, NDArray[Any]]) -> Passed:
         return Passed(self.predictor, arrays, self.predictor.options.batch_size)

@@ -24,3 +24,17 @@ class Learned(nn.Module):
 
     def forward(self, outputs, targets):
         return ((outputs - targets).square() / self.log_variance.exp() + self.log_variance).mean()
+
+
+def split_outputs(outputs):
+    """Return the mean and the variance in any of `modules.CONTAINERS`."""
+    if isinstance(outputs, dict):
+        return outputs["mean"], outputs["variance"][:, None]
+    variance, mean = outputs if isinstance(outputs, tuple) else outputs.chunk(2, 1)
+    return mean, variance
+
+
+class Likelihood(nn.Module):
+    def forward(self, outputs, targets):
+        mean, variance = split_outputs(outputs)
+        return ((mean - targets).square() / variance + variance.log()).mean()

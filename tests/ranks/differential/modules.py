@@ -7,6 +7,7 @@ stay small.
 
 import numpy as np
 import torch
+from mpi4py import MPI
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils import parametrizations, prune
@@ -53,6 +54,24 @@ class FunctionalNorm(Block):
     def forward(self, h, x):
         statistics = self.mean, self.variance
         return functional.batch_norm(self.inner(h), *statistics, training=self.training, eps=EPS)
+
+
+class GainNorm(FunctionalNorm):
+    """Gives batch norm a weight that differs between the ranks, by a factor that cancels out."""
+
+    def __init__(self, source):
+        super().__init__()
+        self.source = source
+        self.gains = nn.Parameter(torch.rand(ROWS, WIDTH) + 0.5)
+
+    def forward(self, h, x):
+        if self.source == "rank":
+            gain = self.gains[MPI.COMM_WORLD.rank % ROWS]
+        else:
+            gain = self.gains[rows_of(x)[0]]
+        statistics = self.mean, self.variance
+        y = functional.batch_norm(self.inner(h), *statistics, gain, training=self.training, eps=EPS)
+        return y / gain * self.gains[rows_of(x)]
 
 
 class LazyLinear(nn.LazyLinear):
@@ -344,6 +363,8 @@ NORM_BRANCHES = {
     "discarded batch norm": lambda: NormBranch("discarded"),
 }
 RANK_DEPENDENT |= NORM_BRANCHES
+GAINS = {"gain of a rank": lambda: GainNorm("rank"), "gain of a sample": lambda: GainNorm("sample")}
+NORMS |= GAINS
 BLOCKS = STATELESS | NORMS | STATEFUL | RANK_DEPENDENT
 CALLS = {
     "once": lambda block, h, x: block(h, x),
@@ -374,3 +395,44 @@ class Net(nn.Module):
         for block, call in zip(self.blocks, self.calls, strict=True):
             h = (CALLS[call](block, h, x) + h / 2).tanh()
         return self.head(h)
+
+
+INTERFACES = ("ids from 1", "packed", "last step", "scalar", "years")
+CONTAINERS = {  # with the value of task.prediction
+    "tuple": (lambda mean, variance: (variance, mean), 1),
+    "dict": (lambda mean, variance: {"mean": mean, "variance": variance[:, 0]}, None),
+    "columns": (lambda mean, variance: torch.cat([variance, mean], 1), 1),
+}
+
+
+class FieldNet(Net):
+    """Takes its fields as a DataLoader gives them, and may return a variance too."""
+
+    def __init__(
+        self, blocks: list[str], calls: list[str], seed: int, double: bool, interface: list[str]
+    ):
+        super().__init__(blocks, calls, seed, double)
+        self.interface = tuple(interface)
+        self.sites, self.years = nn.Embedding(ROWS, OUTPUTS), nn.Embedding(ROWS, OUTPUTS)
+        self.recurrent = nn.GRU(2, OUTPUTS, batch_first=True)
+        self.spread = nn.Linear(OUTPUTS, OUTPUTS)
+        if double:
+            self.double()
+
+    def forward(self, x, series, lengths, site, year, gain):
+        y = super().forward(x)
+        series = series.to(y.dtype)
+        if "ids from 1" in self.interface:
+            y = y + self.sites(site - 1)
+        if "years" in self.interface:
+            y = y + self.years(year.reshape(-1) - 2000)
+        if "packed" in self.interface:
+            packed = nn.utils.rnn.pack_padded_sequence(series, lengths.cpu(), True, False)
+            y = y + self.recurrent(packed)[1][0]
+        if "last step" in self.interface:
+            y = y + self.recurrent(series)[0][torch.arange(len(x)), lengths - 1]
+        if "scalar" in self.interface:
+            y = y * gain[:, None].to(y.dtype)
+        for name in CONTAINERS.keys() & self.interface:
+            return CONTAINERS[name][0](y, 1 + self.spread(y).sigmoid())
+        return y

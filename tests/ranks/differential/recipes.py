@@ -11,6 +11,7 @@ from tests.ranks.differential import modules
 # (samples, global batch): even parts, uneven parts, and last batches smaller than the job
 SIZES = ((24, 12), (24, 12), (20, 10), (29, 12), (26, 12), (25, 12))
 BRANCH_EVERY = 15  # seeds, of which one has a branch with batch norm
+INTERFACE_SEEDS = 10_000  # from here on, cases also draw gains and interfaces
 RANK_DEPENDENT_WEIGHT = 0.15  # relative to any other block
 
 
@@ -45,6 +46,7 @@ class Recipe(Printed):
     zero: int = 0  # runs only
     micro_batches: int = 0  # runs only; 0: one for each rank
     loss: str = "mse"  # runs only; or a name in `losses`
+    interface: tuple = ()  # runs only; of `modules.INTERFACES` and `modules.CONTAINERS`
     step: str = "plain"  # loops only
     extras: tuple = ()  # loops only
 
@@ -66,7 +68,8 @@ class Recipe(Printed):
 
     def module_options(self):
         blocks, calls = list(self.blocks), list(self.calls)
-        return {"blocks": blocks, "calls": calls, "seed": self.seed, "double": self.double}
+        options = {"blocks": blocks, "calls": calls, "seed": self.seed, "double": self.double}
+        return options | ({"interface": list(self.interface)} if self.interface else {})
 
 
 def make_data(samples):
@@ -76,6 +79,19 @@ def make_data(samples):
     return x, torch.stack([(2 * x[:, 0]).sin() + x[:, 2], x[:, 1] * x[:, 2] + 0.5], 1)
 
 
+def make_fields(samples, steps=5):
+    """Return the inputs of `modules.FieldNet`. The sites are sorted."""
+    rng = np.random.default_rng(samples)
+    fields = {
+        "series": rng.normal(size=(samples, steps, 2)).astype(np.float32),
+        "lengths": rng.integers(2, steps + 1, samples),
+        "site": 1 + np.arange(samples) * modules.ROWS // samples,
+        "year": 2000 + rng.integers(0, modules.ROWS, samples),
+        "gain": rng.uniform(0.5, 1, samples).astype(np.float32),
+    }
+    return {"x": make_data(samples)[0]} | {n: torch.from_numpy(a) for n, a in fields.items()}
+
+
 def draw(seed):
     """Return the recipe of a seed. Only combinations that plain PyTorch rejects are redrawn."""
     rng = random.Random(seed)
@@ -83,7 +99,11 @@ def draw(seed):
         common = _draw_common(rng)
         if seed % BRANCH_EVERY == BRANCH_EVERY - 1:
             common["blocks"] = (*common["blocks"][1:], rng.choice(list(modules.NORM_BRANCHES)))
+        if seed >= INTERFACE_SEEDS and (seed % 2 or rng.random() < 0.3):
+            common["blocks"] = (rng.choice(list(modules.GAINS)), *common["blocks"][1:])
         specific = _draw_loop(rng) if seed % 2 else _draw_run(rng, common["blocks"])
+        if seed >= INTERFACE_SEEDS and specific["kind"] == "run":
+            specific |= _draw_interface(rng)
         recipe = Recipe(seed, **common, **specific)
         # After frozen layers, the backward pass of batch norm has no sum that the ranks could mix.
         is_unseen = recipe.has(["discarded batch norm"]) and recipe.freezing != Recipe.freezing
@@ -96,7 +116,7 @@ def pick(rng, usual, *others, chance=0.5):
 
 
 def _draw_common(rng):
-    names = [name for name in modules.BLOCKS if name not in modules.NORM_BRANCHES]
+    names = [name for name in modules.BLOCKS if name not in modules.NORM_BRANCHES | modules.GAINS]
     weights = [RANK_DEPENDENT_WEIGHT if name in modules.RANK_DEPENDENT else 1 for name in names]
     blocks = tuple(rng.choices(names, weights, k=rng.randint(1, 4)))
     samples, batch = rng.choice(SIZES)
@@ -126,6 +146,13 @@ def _draw_run(rng, blocks):
         "micro_batches": pick(rng, 0, 4, 8, chance=0.6 if is_stateless else 0.03),
         "loss": pick(rng, "mse", "Masked", "Pair", "Learned", chance=0.3),
     }
+
+
+def _draw_interface(rng):
+    inputs = tuple(rng.sample(modules.INTERFACES, rng.randint(1, 3)))
+    if rng.random() < 0.5:
+        return {"interface": inputs}
+    return {"interface": (*inputs, rng.choice(list(modules.CONTAINERS))), "loss": "Likelihood"}
 
 
 def _draw_loop(rng):

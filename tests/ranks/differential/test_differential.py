@@ -10,7 +10,7 @@ import mpidl.torch as hvd  # noqa: E402
 from mpidl.comm.context import init  # noqa: E402
 from tests.ranks.differential.jobs import Job, draw_job, run_job  # noqa: E402
 from tests.ranks.differential.outcomes import run_case  # noqa: E402
-from tests.ranks.differential.recipes import Recipe, draw  # noqa: E402
+from tests.ranks.differential.recipes import INTERFACE_SEEDS, Recipe, draw  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 QUICK_SEEDS = range(10)
@@ -67,6 +67,23 @@ def test_a_branch_on_some_ranks_does_not_deadlock_with_batch_norm(context, folde
     recipe = Recipe(1460, "run", blocks, ONCE * 4, overlap="layers")
     outcome = run_case(recipe, context, folder)
     assert outcome.verdict == "equal", str(outcome)
+
+
+@pytest.mark.core
+@pytest.mark.ranks(3)
+def test_a_rank_without_samples_joins_batch_norm_with_valid_ids(context, folder):
+    options = {"interface": ("years", "packed", "tuple"), "loss": "Likelihood", "resume_at": 2}
+    recipe = Recipe(1462, "run", ("batch norm", "lazy"), ONCE * 2, samples=26, **options)
+    outcome = run_case(recipe, context, folder)
+    assert outcome.verdict == "equal", str(outcome)
+
+
+@pytest.mark.ci("0", "1")
+@pytest.mark.slow
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("index", range(FULL_CASES))
+def test_generated_interfaces_and_gains_equal_pytorch(index, context, folder):
+    assert_acceptable(INTERFACE_SEEDS + index, context, folder)
 
 
 ROUTES = {

@@ -14,17 +14,21 @@ def make_optimizer(recipe, parameters):
     return kind(parameters, eps=EPS, **options)
 
 
-def predict(module, x):
+def predict(module, *inputs):
     """Evaluate a module, and leave it in training mode."""
     with torch.no_grad():
-        outputs = module.eval()(x)
+        outputs = module.eval()(*inputs)
     module.train()
     return outputs
 
 
 def result_of(module, x):
     """Return a module's predictions and all tensors and extra state of its `state_dict`."""
-    result = {"predictions": predict(module, x)}
+    return {"predictions": predict(module, x)} | state_of(module)
+
+
+def state_of(module):
+    result = {}
     for name, value in module.state_dict().items():
         result[name] = torch.tensor([*value.values()]) if isinstance(value, dict) else value.clone()
     return result

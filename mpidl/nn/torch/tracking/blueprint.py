@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
+from msgspec import structs
 from torch.nn.parameter import is_lazy
 
 from mpidl.errors import ConfigError
+from mpidl.nn.module_interface import TrialRequest
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
+from mpidl.nn.torch.packing import OutputPacker
 from mpidl.nn.torch.sharded.construction import discarding_gradients
 from mpidl.nn.torch.sharded.pager import is_plain_parameter
 from mpidl.nn.torch.snapshot.walk import Path, display_name, is_buffer, is_mutable
@@ -39,7 +42,9 @@ from mpidl.nn.torch.tracking.factory import (
     share_parts,
     shared_paths,
 )
-from mpidl.nn.torch.tracking.recorded_trial import recall_trial
+from mpidl.nn.torch.tracking.failures import may_concern_dtypes
+from mpidl.nn.torch.tracking.recorded_trial import recall_trial, record_trial
+from mpidl.nn.torch.tracking.review import TrialReview
 from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import (
     SAMPLES,
@@ -60,6 +65,14 @@ def _create_lazy(tried: TrialInput, module: torch.nn.Module) -> None:
         replace(tried, settings=PassSettings()).first_pass(module)
     except Exception:
         replace(tried, settings=replace(tried.settings, device=PROCESSORS)).first_pass(module)
+
+
+def _size_lazy(shapes: Mapping[str, Shape], module: torch.nn.Module) -> None:
+    """Create lazy tensors without a pass, as `load_state_dict` does. A checkpoint fills them."""
+    for name, tensor in named_tensors(module).items():
+        if is_lazy(tensor):
+            tensor.materialize(shapes[name])
+            tensor.detach().zero_()
 
 
 class ModuleBlueprint:
@@ -111,6 +124,27 @@ class ModuleBlueprint:
         self.ignores_samples = False
         self._unseeded: list[str] = []
         self._overlapping: list[str] = []
+        self._request = TrialRequest()
+
+    def request(self, request: TrialRequest) -> None:
+        """Set the interface of the module, before its first test pass."""
+        self._request = request
+        interface = request.interface
+        structure = interface.outputs.structure if interface.outputs else None
+        self.arguments = replace(
+            self.arguments,
+            scalars=interface.scalars,
+            needs_samples=interface.needs_samples,
+            packer=OutputPacker(structure) if request.packs else None,
+        )
+
+    def record(self, trial: ModuleTrial, outputs: int) -> ModuleCall:
+        """Return a checkpoint's record of the first trial."""
+        call = record_trial(trial, outputs, is_converted=self.factory.cast == torch.float32)
+        if self.factory.is_lazy and self.arguments.needs_samples:
+            shapes = {name: tuple(t.shape) for name, t in named_tensors(self.module).items()}
+            call = structs.replace(call, lazy_shapes=shapes)
+        return call
 
     def construct(self, seed: int) -> Any:
         """Construct a new instance, and check that its tensors have the declared `sizes`."""
@@ -199,7 +233,13 @@ class ModuleBlueprint:
         passes = EvaluationPasses if self._only_evaluates else TrialPasses
         try:
             with self.disposable(module) as module, self._trying(module) as settings:
-                return try_module(module, shape, self.arguments, self.title, settings, passes)
+                stored = self._request.samples
+                trial = try_module(
+                    module, shape, self.arguments, self.title, settings, passes, stored
+                )
+                if stored is None or self.trials:
+                    return trial
+                return TrialReview(module, trial, self._request).run(self.arguments)
         except ConfigError:
             if self._samples == SAMPLES:
                 raise
@@ -237,6 +277,8 @@ class ModuleBlueprint:
             trial = self._find_call(shape)
         self.arguments = trial.input.arguments
         factory.first_pass = partial(_create_lazy, trial.input)
+        if self.recalled and self.recalled.lazy_shapes:
+            factory.first_pass = partial(_size_lazy, self.recalled.lazy_shapes)
         if factory.cast or factory.is_lazy or any(map(is_buffer, factory.shared)):
             self.module = factory.create(self.seed)
         if factory.options.only_evaluates:
@@ -276,6 +318,8 @@ class ModuleBlueprint:
                 with self.device.seeded(0), torch.set_grad_enabled(call.needs_autograd):
                     trial.input.call(module.eval())
             except Exception as error:  # `build_for_inference` then searches for another call
+                if self.arguments.needs_samples and not may_concern_dtypes(error):
+                    return trial  # only real samples can show whether it runs
                 what = f"the module cannot be called as in training: {error}"
                 raise ConfigError(what, where=self.title, remedy="run its trial") from error
         return trial
@@ -365,6 +409,8 @@ class ModuleBlueprint:
                 '"bfloat16" computes in 16 bits'
             )
             yield f"{list_names(self.factory.converted)} converted to float32: {reason}"
+        for trial in self.trials.values():
+            yield from trial.doubts
         if self._mode_warning:
             yield self._mode_warning
         if self._unseeded:

@@ -1,0 +1,151 @@
+"""How a PyTorch module's inputs and outputs differ from mpidl's convention. Imports no PyTorch.
+
+A model has one output array. If a module returns several tensors, or more columns than the label
+has, each sample's outputs are packed into one row of that array. A custom loss gets them unpacked,
+and the task selects the part that predicts the label.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import Literal, TypeAlias
+
+import msgspec
+import numpy as np
+
+from mpidl.backend import Array
+from mpidl.nn.layers.containers import FieldBatch
+from mpidl.nn.specs import Shape
+
+OR_STEP = "or give the module a training_step, which may take and return anything"
+FAILED_PASS = "the module fails on a first batch"
+HostBatch: TypeAlias = np.ndarray | FieldBatch
+
+
+class OutputStructure(msgspec.Struct, frozen=True):
+    """The tensors that a module returns.
+
+    Attributes:
+        names: Their keys or field names; in a tuple or a list, their positions.
+        shapes: Their shapes without the batch axis, in the module's order of axes.
+    """
+
+    container: Literal["tensor", "tuple", "list", "dict", "namedtuple"]
+    names: tuple[str, ...]
+    shapes: tuple[Shape, ...]
+
+    def split(self, rows: Array) -> list[Array]:
+        """Return the outputs that are packed in the rows of an array or a tensor."""
+        stops = accumulate(map(math.prod, self.shapes))
+        return [
+            rows[:, stop - math.prod(shape) : stop].reshape(len(rows), *shape)
+            for shape, stop in zip(self.shapes, stops, strict=True)
+        ]
+
+    def __str__(self) -> str:
+        shapes = list(map(format_batch_shape, self.shapes))
+        if self.container == "tensor":
+            return f"a tensor of shape {shapes[0]}"
+        items = (f"{name}: {shape}" for name, shape in zip(self.names, shapes, strict=True))
+        return f"a {self.container} of {', '.join(items)}"
+
+
+def format_batch_shape(shape: Shape) -> str:
+    """Return the shape of a batch of such samples, as in "(n, 3)"."""
+    return str(("n", *shape)).replace("'", "")
+
+
+class PackedOutputs(msgspec.Struct, frozen=True):
+    """A module's outputs, and the place of the prediction among them.
+
+    Attributes:
+        index: The position of the output that holds the prediction.
+        order: The axes of a sample of that output, with the channels last.
+        columns: The sample's axis, start and stop of the prediction; None for the whole output.
+    """
+
+    structure: OutputStructure
+    index: int
+    order: tuple[int, ...]
+    columns: tuple[int, int, int] | None = None
+
+    @property
+    def prediction_shape(self) -> Shape:
+        """The shape of a sample of `select`."""
+        shape = list(self.structure.shapes[self.index])
+        if self.columns:
+            axis, start, stop = self.columns
+            shape[axis] = stop - start
+        return tuple(shape[axis] for axis in self.order)
+
+    def select(self, rows: Array) -> Array:
+        """Return a copy of the prediction in packed rows, with its channels last."""
+        output = self.structure.split(rows)[self.index]
+        if self.columns:
+            axis, start, stop = self.columns
+            output = output[(*[slice(None)] * (1 + axis), slice(start, stop))]
+        return output.transpose(0, *(axis + 1 for axis in self.order)).copy()
+
+    def name_others(self) -> dict[str, int]:
+        """Return the array name and position of each output that is more than the prediction."""
+        if self.structure.container == "tensor":
+            return {"output": 0} if self.columns else {}
+        names = enumerate(self.structure.names)
+        return {f"output_{name}": n for n, name in names if n != self.index or self.columns}
+
+    def describe_prediction(self) -> str:
+        """Return the prediction as a Python expression, such as "outputs[:, 0:1]"."""
+        name = self.structure.names[self.index]
+        lookups = {"tensor": "", "dict": f"[{name!r}]", "namedtuple": f".{name}"}
+        text = "outputs" + lookups.get(self.structure.container, f"[{name}]")
+        if self.columns:
+            axis, start, stop = self.columns
+            text += f"[{':, ' * (1 + axis)}{start}:{stop}]"
+        return text
+
+
+class ModuleInterface(msgspec.Struct, frozen=True):
+    """What a module needs beyond one output tensor and inputs with a channel axis.
+
+    Attributes:
+        scalars: The input fields that it takes as (n,) instead of (n, 1).
+        needs_samples: Whether it fails on random floats and integer zeros.
+    """
+
+    scalars: tuple[str, ...] = ()
+    needs_samples: bool = False
+    outputs: PackedOutputs | None = None
+
+
+@dataclass(frozen=True)
+class TrialSamples:
+    """Access to some training samples, for the test passes of a module.
+
+    Attributes:
+        shape: The model's input shape for these samples.
+        read: Returns them as model inputs, given the dtype of each field, or of "" for a single
+            input. The result is None if they are not available.
+        runs_user_code: Whether reading may change the state of a custom dataset.
+    """
+
+    shape: Shape
+    read: Callable[[Mapping[str, str]], HostBatch | None]
+    runs_user_code: bool = False
+
+
+@dataclass(frozen=True)
+class TrialRequest:
+    """The interface with which a module is tried.
+
+    Attributes:
+        packs: Whether its outputs are packed, even if `interface` does not describe them yet.
+        scalar_fields: The fields that a DataLoader would pass as (n,).
+    """
+
+    interface: ModuleInterface = field(default_factory=ModuleInterface)
+    packs: bool = False
+    samples: TrialSamples | None = None
+    scalar_fields: tuple[str, ...] = ()
