@@ -193,11 +193,26 @@ class Server:
             )
 
     # --- inference ---
-    async def infer(self, request: InferRequest) -> InferResponse:
-        """Validate a request, queue it and return its outputs. Raises ServingError on failure."""
+    def admit(self, model: str, version: str = "") -> Version:
+        """Return the model version for a new request. Raises Unavailable during a stop."""
         if self.draining:
             raise Unavailable("the server is stopping", remedy="use another server")
-        version = self.repository.find(request.model, request.version)
+        return self.repository.find(model, version)
+
+    @contextmanager
+    def admit_parts(self, model: str, version: str = "") -> Iterator[Version]:
+        """Admit a request with several parts. A stop or an unload waits for the `with` block."""
+        admitted = self.admit(model, version)
+        with self.using(admitted, is_audited=False):  # the audit counts the parts
+            yield admitted
+
+    async def infer(self, request: InferRequest, admitted: Version | None = None) -> InferResponse:
+        """Validate a request, queue it and return its outputs. Raises ServingError on failure.
+
+        Args:
+            admitted: The result of `admit_parts`, if this is a part of a larger request.
+        """
+        version = admitted or self.admit(request.model, request.version)
         start = time.monotonic_ns()
         with counted(version, start), self.using(version):
             check_queueing(request)
@@ -217,9 +232,9 @@ class Server:
         return InferResponse(version.model, version.number, request.id, outputs, notes)
 
     @contextmanager
-    def using(self, version: Version) -> Iterator[None]:
+    def using(self, version: Version, *, is_audited: bool = True) -> Iterator[None]:
         """Keep a version loaded while a request uses it, and record its client for the audit."""
-        if client := CLIENT.get():
+        if is_audited and (client := CLIENT.get()):
             self.repository.count_use(version, client)
         version.users += 1
         try:
@@ -300,7 +315,9 @@ class Server:
         self.draining = True
         try:
             async with asyncio.timeout(self.settings.drain_timeout):
-                await self.repository.wait_idle(self.repository.versions())
+                await self.repository.wait_idle(
+                    self.repository.versions() + self.repository.retired
+                )
         except TimeoutError:
             return False
         return True

@@ -249,7 +249,11 @@ class SecuredAccess:
             # The users of a node share its address, so a lockout spares valid credentials.
             if self._lockout.is_locked(peer.address, now):
                 what = "too many failed attempts to authenticate"
-                raise TooMany(what, remedy="present a valid certificate or token") from None
+                raise TooMany(
+                    what,
+                    remedy="present a valid certificate or token",
+                    retry_after=self.settings.lock_seconds,
+                ) from None
             # A request without credentials, such as the web page's before sign-in, is not a guess
             shown = peer.certificate is not None or peer.authorization is not None
             locked = shown and self._lockout.fail(peer.address, now)
@@ -265,7 +269,9 @@ class SecuredAccess:
         if not self._rates.take(str(subject), now):
             rate = self.settings.requests_per_second
             raise TooMany(
-                f"rate limit exceeded: more than {rate:g} requests a second", remedy="wait"
+                f"rate limit exceeded: more than {rate:g} requests a second",
+                remedy="wait",
+                retry_after=1 / rate,
             )
         return subject
 

@@ -147,10 +147,12 @@ class FileEndpoint:
             async def send(rows: slice | EllipsisType) -> Arrays:
                 async with self._batches:
                     batch = list(take_request(about, inputs, rows).items())
-                    answer = await self._server.infer(InferRequest(model, "", "", batch))
+                    answer = await self._server.infer(InferRequest(model, "", "", batch), version)
                 return {spec.name: array for spec, array in answer.outputs}
 
-            return join_responses(await gather_or_cancel(map(send, slice_requests(about, inputs))))
+            with self._server.admit_parts(model) as version:
+                parts = await gather_or_cancel(map(send, slice_requests(about, inputs)))
+            return join_responses(parts)
 
     async def finish(self) -> None:
         """Wait for the requests in progress, up to `drain_timeout`."""
@@ -245,5 +247,6 @@ def _malformed(path: Path, error: Exception) -> DataError:
 
 def _write(path: Path, outputs: dict[str, Any]) -> None:
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    strings = {name: array.astype(str) for name, array in outputs.items() if array.dtype == object}
     with write_atomically(path) as partial, open(partial, "wb") as file:
-        np.savez(file, allow_pickle=False, **outputs)
+        np.savez(file, allow_pickle=False, **outputs | strings)

@@ -26,7 +26,6 @@ from mpidl.serving.protocol.errors import (
     InvalidRequest,
     ServingError,
     TooLong,
-    Unavailable,
     parsing_json,
 )
 from mpidl.serving.protocol.messages import TextStart
@@ -85,11 +84,15 @@ class TextPiece(msgspec.Struct):
     prompt_tokens: int = 0
 
 
-async def write(server: Server, request: TextRequest) -> AsyncGenerator[TextPiece, None]:
-    """Generate a completion and yield it incrementally. Raises ServingError on failure."""
-    if server.draining:
-        raise Unavailable("the server is stopping", remedy="use another server")
-    version = server.repository.find(request.model, request.version)
+async def write(
+    server: Server, request: TextRequest, admitted: Version | None = None
+) -> AsyncGenerator[TextPiece, None]:
+    """Generate a completion and yield it incrementally. Raises ServingError on failure.
+
+    Args:
+        admitted: The result of `Server.admit_parts`, if this is a part of a larger request.
+    """
+    version = admitted or server.admit(request.model, request.version)
     start = time.monotonic_ns()
     with counted(version, start), server.using(version):
         try:
@@ -196,10 +199,9 @@ class GenerationOptions(msgspec.Struct, kw_only=True):
     ) -> TextRequest:
         """Return the request for a prompt. Raises InvalidRequest if a value is out of range."""
         seed = secrets.randbits(32) if self.seed is None else self.seed
+        top_k = 0 if self.top_k == -1 else self.top_k  # vLLM's value for all tokens
         try:
-            sampling = Sampling(
-                self.temperature, self.top_k, self.top_p, seed, self.repetition_penalty
-            )
+            sampling = Sampling(self.temperature, top_k, self.top_p, seed, self.repetition_penalty)
         except ConfigError as error:
             where = f"the parameter {error.where!r}"
             raise InvalidRequest(error.what, where=where, column=error.where) from error

@@ -21,6 +21,7 @@ from mpidl.serving.models.describe import schema_as_strings
 from mpidl.serving.protocol.endpoint import INSTANCE
 from mpidl.serving.protocol.errors import (
     InvalidRequest,
+    NotFound,
     ServingError,
     Unavailable,
     invalid_input,
@@ -92,6 +93,7 @@ OPEN = ("ServerLive", "ServerReady")
 STREAM_AHEAD = 64  # concurrent requests per stream
 STREAMED_RESPONSE = 2  # the field number of ModelStreamInferResponse.infer_response
 CONCURRENT = 4096  # calls
+STATUS_BYTES = 2400  # clients accept 8 KiB of metadata, and percent-encoding may triple a message
 # Limit unread calls to one flow control window, and drop dead or stalled connections
 OPTIONS = (
     ("grpc.so_reuseport", 0),
@@ -204,6 +206,14 @@ def _status(error: Exception) -> tuple[str, str]:
     return "INTERNAL", wrap(error, "answering a request").what
 
 
+def _shorten_status(text: str) -> str:
+    """Omit the middle of a message that is too long for a gRPC status. Its end has the remedy."""
+    encoded = text.encode(errors="replace")
+    if len(encoded) > STATUS_BYTES:
+        encoded = encoded[: STATUS_BYTES // 2] + b" ... " + encoded[-STATUS_BYTES // 2 :]
+    return encoded.decode(errors="ignore")
+
+
 class Service:
     """The gRPC service. Each RPC is implemented by the method with its name in snake case."""
 
@@ -226,7 +236,10 @@ class Service:
         return self.messages.ServerReadyResponse(ready=self.server.ready)
 
     async def model_ready(self, request: Any) -> Any:
-        ready = self.server.model_ready(request.name, request.version)
+        try:
+            ready = self.server.model_ready(request.name, request.version)
+        except NotFound:  # REST clients take status 404 for "not ready" too
+            ready = False
         return self.messages.ModelReadyResponse(ready=ready)
 
     async def server_metadata(self, request: Any) -> Any:
@@ -334,7 +347,7 @@ class Service:
     async def _abort(self, error: Exception, context: Any) -> NoReturn:
         """End a call with the status code of an error."""
         code, text = _status(error)
-        await context.abort(getattr(self._grpc.StatusCode, code), text)
+        await context.abort(getattr(self._grpc.StatusCode, code), _shorten_status(text))
         raise error
 
     async def _stream(self, requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import zlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
@@ -48,6 +49,7 @@ from mpidl.serving.protocol.errors import (
     NotFound,
     ServingError,
     TooLarge,
+    TooMany,
     Unavailable,
     other_instance,
     parsing_json,
@@ -73,6 +75,9 @@ def _error(error: ServingError, path: str) -> Answer:
     body = msgspec.json.encode({"error": error.text})
     if path.strip("/").partition("/")[0] == "v1":
         body = format_openai_error(error)
+    if isinstance(error, TooMany) and math.isfinite(error.retry_after):
+        seconds = b"%d" % math.ceil(error.retry_after)
+        return Answer(body, error.status, headers=((b"retry-after", seconds),))
     return Answer(body, error.status, headers=CHALLENGE if error.status == 401 else ())
 
 

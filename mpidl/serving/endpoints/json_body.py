@@ -6,9 +6,10 @@ Source: Open Inference Protocol 2 and Triton's "Binary Tensor Data Extension".
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from functools import cache
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 import numpy as np
@@ -29,6 +30,7 @@ from mpidl.serving.protocol.tensors import (
     check_datatype,
     convert_numbers,
     decode_raw,
+    is_surely_finite,
     view_raw,
 )
 from mpidl.serving.server import MAX_INPUTS, InferRequest, InferResponse
@@ -41,6 +43,8 @@ RECORD_BYTES = 1 << 18  # JSON size of a sample of unknown shape, averaged over 
 UNBATCHED_RECORDS = 32  # samples whose JSON size a request without a batch axis may have
 PIECE = 4096  # numbers encoded per call; the encoder holds the GIL
 REFUSED = ("shared_memory_region", "classification", "sequence_id")
+_JSON_STRING = re.compile(rb'("(?:[^"\\]++|\\.)*+"?)')
+_Float = float | Literal["Infinity", "-Infinity"] | None  # see `_decode_body`
 
 
 class _Input(msgspec.Struct):
@@ -88,7 +92,7 @@ def _decoder(datatype: str, depth: int) -> msgspec.json.Decoder[Any]:
     """Return a JSON decoder for lists of a datatype, nested `depth` levels deep."""
     kind = check_datatype("", datatype).kind
     # null is a missing value in the datatypes that can represent one
-    element: Any = {"b": bool, "O": str | None}.get(kind, int if kind in "iu" else float | None)
+    element: Any = {"b": bool, "O": str | None}.get(kind, int if kind in "iu" else _Float)
     for _ in range(depth):
         element = list[element]
     return msgspec.json.Decoder(element)
@@ -126,6 +130,9 @@ def check_json(version: Version, size: int) -> None:
     This is checked first, because parsing a huge body would block the event loop.
     """
     about, most = version.about, version.settings.max_batch_size or 1
+    is_variable = any(-1 in spec.shape or spec.datatype == BYTES for spec in about.inputs)
+    if about.is_module and (is_variable or about.origin != "declaration"):
+        return  # a sample may have any size, so only `max_request_bytes` applies
     numbers = most * sum(abs(math.prod(spec.shape)) for spec in about.inputs)
     columns = version.table.json_bytes(most) if version.table else 0
     records = 0
@@ -163,7 +170,7 @@ def parse_infer(
         )
     size = len(view) if header is None else header
     with parsing_json(view[:size]):
-        parsed = _BODY.decode(view[:size])
+        parsed = _decode_body(view[:size])
     check_input_count(len(parsed.inputs), max_inputs)
     check_parameters(parsed.parameters)
     inputs, rest = [], view[size:]
@@ -188,6 +195,20 @@ def parse_infer(
     default = parsed.parameters.get("binary_data_output") is True
     binary = {o.name for o in outputs if o.parameters.get("binary_data", default) is True}
     return request, AnswerForm(binary if outputs else default)
+
+
+def _decode_body(text: memoryview) -> _Body:
+    """Parse JSON that may contain NaN and Infinity, as Python's and Triton's encoders write."""
+    try:
+        return _BODY.decode(text)
+    except msgspec.DecodeError:
+        if not re.search(rb"NaN|Infinity", text):
+            raise
+    parts = _JSON_STRING.split(bytes(text))  # the odd parts are strings, which must not change
+    for index in range(0, len(parts), 2):
+        quoted = parts[index].replace(b"Infinity", b'"Infinity"').replace(b'-"', b'"-')
+        parts[index] = quoted.replace(b"NaN", b"null")
+    return _BODY.decode(b"".join(parts))
 
 
 def _read_input(tensor: _Input, rest: memoryview) -> tuple[NDArray[Any], memoryview]:
@@ -234,6 +255,16 @@ def _flatten(tensor: _Input, numbers: list[Any], depth: int) -> list[Any]:
     return numbers
 
 
+def reject_infinity(name: str, array: NDArray[Any], remedy: str) -> None:
+    """Raise InvalidRequest if an output has an infinity, which JSON would turn into NaN."""
+    if array.dtype.kind in "fV" and not is_surely_finite(array) and np.isinf(array).any():
+        raise InvalidRequest(
+            f"the output {name!r} contains infinity, which JSON cannot represent",
+            remedy=f"request it in binary form: {remedy}",
+            column=name,
+        )
+
+
 def _encode_numbers(array: NDArray[Any]) -> list[Any] | msgspec.Raw:
     """Return an output as a flat list or, if it is large, as JSON encoded in chunks."""
     flat = np.ravel(array)
@@ -259,6 +290,7 @@ def format_response(response: InferResponse, form: AnswerForm) -> tuple[bytes, i
             tail.append(view_raw(array))
             entry["parameters"] = {"binary_data_size": len(tail[-1])}
         else:
+            reject_infinity(spec.name, array, 'set its parameter "binary_data", or use gRPC')
             entry["data"] = _encode_numbers(array)
         described.append(entry)
     head: dict[str, Any] = {

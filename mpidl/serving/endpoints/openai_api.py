@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from mpidl.serving.access.rules import visible_models
 from mpidl.serving.endpoints.generate import TextPiece, format_event, write
 from mpidl.serving.endpoints.http_access import EVENTS, Answer
+from mpidl.serving.endpoints.json_body import reject_infinity
 from mpidl.serving.endpoints.openai_requests import (
     ChatBody,
     CompletionBody,
@@ -95,7 +96,8 @@ async def answer_openai(
     body = parse_openai(content, ROUTES[route])
     version = _find_model(server, subject, body.model)
     if isinstance(body, EmbeddingBody):
-        return Answer(await _embed(server, version, body))
+        with server.admit_parts(version.model, version.number):
+            return Answer(await _embed(server, version, body))
     completion = _Completion(server, version, body)
     if not body.stream:
         return Answer(msgspec.json.encode(await completion.collect()))
@@ -123,13 +125,15 @@ class _Completion:
 
     async def generate(self) -> AsyncGenerator[tuple[int, TextPiece], None]:
         """Yield each increment with the index of its choice, and count the tokens."""
-        for index, request in enumerate(self._requests):
-            async with aclosing(write(self._server, request)) as pieces:
-                async for piece in pieces:
-                    yield index, piece
-            self._usage["prompt_tokens"] += piece.prompt_tokens
-            self._usage["completion_tokens"] += piece.tokens
-            self._usage["total_tokens"] += piece.prompt_tokens + piece.tokens
+        first = self._requests[0]
+        with self._server.admit_parts(first.model, first.version) as version:
+            for index, request in enumerate(self._requests):
+                async with aclosing(write(self._server, request, version)) as pieces:
+                    async for piece in pieces:
+                        yield index, piece
+                self._usage["prompt_tokens"] += piece.prompt_tokens
+                self._usage["completion_tokens"] += piece.tokens
+                self._usage["total_tokens"] += piece.prompt_tokens + piece.tokens
 
     async def collect(self) -> Tree:
         """Return the complete response."""
@@ -198,7 +202,7 @@ async def _embed(server: Server, version: Version, body: EmbeddingBody) -> bytes
         request = InferRequest(version.model, version.number, "", [("text", part)])
         try:
             async with places:
-                response = await server.infer(request)
+                response = await server.infer(request, version)
         except InvalidRequest as error:
             where = f"in the inputs from number {start}" if start else ""
             raise error.replace(where=where, column="input") from error
@@ -219,7 +223,10 @@ def _check_embeddings(array: NDArray[Any] | None, rows: int, body: EmbeddingBody
     if body.dimensions not in (None, array.shape[1]):
         what = f"dimensions must be {array.shape[1]} for this model, got {body.dimensions}"
         raise UnsupportedParameter(what, remedy="omit it", column="dimensions")
-    return array.astype("<f4")
+    vectors = array.astype("<f4")
+    if body.encoding_format == "float":
+        reject_infinity("embedding", vectors, 'set encoding_format to "base64"')
+    return vectors
 
 
 def _format_embeddings(

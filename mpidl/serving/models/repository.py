@@ -158,6 +158,7 @@ class Repository:
         self._dispatcher = dispatcher
         self._backend = backend
         self._models: dict[str, dict[str, Version]] = {}
+        self.retired: list[Version] = []  # replaced or unloaded, but still finishing requests
         self._reasons: dict[str, tuple[str, str]] = {}  # name -> state, reason
         self._handles = itertools.count(1)
         self._lock = asyncio.Lock()
@@ -516,7 +517,9 @@ class Repository:
         task.add_done_callback(self._tasks.discard)
 
     async def _drop(self, version: Version) -> None:
+        self.retired.append(version)
         await self.wait_idle([version])
+        self.retired = [other for other in self.retired if other is not version]
         workload = version.workload
         self._dispatcher.scheduler.remove(workload)
         if version.generation is not None:

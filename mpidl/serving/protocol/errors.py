@@ -95,9 +95,17 @@ class Forbidden(ServingError):
 
 
 class TooMany(ServingError):
-    """The client exceeded a rate limit or is locked out."""
+    """The client exceeded a rate limit or is locked out.
+
+    Attributes:
+        retry_after: Seconds after which the limit allows another request.
+    """
 
     status, code = 429, "RESOURCE_EXHAUSTED"
+
+    def __init__(self, what: str, *, retry_after: float = 1.0, **fields: Any) -> None:
+        super().__init__(what, **fields)
+        self.retry_after = retry_after
 
 
 def other_instance() -> Misdirected:

@@ -80,11 +80,16 @@ class RequestOutputs(msgspec.Struct, array_like=True):
     is_too_long: bool = False
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """Return the outputs, with strings as Unicode arrays."""
+        """Return the outputs, with each list of strings as an array."""
         return {
-            name: np.array(values, str) if isinstance(values, list) else values
+            name: _string_array(values) if isinstance(values, list) else values
             for name, values in self.outputs.items()
         }
+
+
+def _string_array(strings: list[str]) -> NDArray[Any]:
+    """Return a Unicode array, or an object array if the former would drop a trailing NUL."""
+    return np.array(strings, object if any(text[-1:] == "\0" for text in strings) else str)
 
 
 class Load(msgspec.Struct, frozen=True):

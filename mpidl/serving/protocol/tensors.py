@@ -81,7 +81,7 @@ def name_datatype(array: NDArray[Any]) -> str:
 
 
 def describe_tensor(name: str, array: NDArray[Any]) -> TensorSpec:
-    """Return the spec of an output of shape (rows, ...). Strings are Unicode arrays."""
+    """Return the spec of an output of shape (rows, ...)."""
     return TensorSpec(name, name_datatype(array), array.shape[1:])
 
 

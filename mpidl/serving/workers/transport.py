@@ -35,6 +35,7 @@ SHORTEST, LONGEST, PART = 100e-6, 2e-3, 0.01
 IDLE = 0.1  # maximum polling interval in seconds for a rank on the same node
 SENDING = 0.01  # the same interval during a send, which needs no progress unless the peer wakes us
 SPIN = 2e-3  # seconds for which a rank waits for the rest of a transfer without sleeping
+LIVENESS = 1.0  # seconds between the probes of idle workers
 Received = Callable[[int, Buffer], None]
 Lost = Callable[[int], None]
 
@@ -217,6 +218,18 @@ class MpiTransport:
         for link in self._connections.values():
             if link.wakes:
                 self._loop.add_reader(link, self._on_wake, link)
+        self._loop.call_later(LIVENESS, self._probe_idle)
+
+    def _probe_idle(self) -> None:
+        """Find idle ranks that have died. MPI reports that only in a call that names the rank."""
+        if self._closing:
+            return
+        for link in [link for link in self._connections.values() if not link.unanswered]:
+            try:
+                link.receive()  # a worker sends only replies, so there is no message
+            except mpi.load().Exception:
+                self._lose(link.rank)
+        self._loop.call_later(LIVENESS, self._probe_idle)
 
     def send(self, rank: int, message: Buffer) -> None:
         connection = self._connections.get(rank)

@@ -262,3 +262,10 @@ def test_a_rank_that_dies_is_replaced_by_the_others(folder: Path, expected: np.n
         assert client.is_server_ready()
     os.kill(made.ranks[0], signal.SIGTERM)
     finish(made.process)
+
+
+@pytest.mark.slow
+def test_a_dead_idle_worker_is_noticed_without_a_request(folder: Path) -> None:
+    made = Serving(folder / "models.toml", "--with-ft", "ulfm", ranks=2)
+    os.kill(made.ranks[1], signal.SIGKILL)
+    assert "rank 1 is lost" in finish(made.process).err

@@ -20,6 +20,7 @@ from mpidl.security.policy.tokens import make_token
 from mpidl.serving.access import rules as access_module
 from mpidl.serving.access.rules import Peer, control_access
 from mpidl.serving.access.secured import SecuredAccess
+from mpidl.serving.endpoints.http import _error
 from mpidl.serving.endpoints.http_access import CERTIFICATE
 from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.settings import SecuritySettings
@@ -188,6 +189,7 @@ def test_limits(site: Site) -> None:
     with pytest.raises(ServingError) as caught:
         made.access.authenticate_peer(bob)
     assert caught.value.status == 429
+    assert _error(caught.value, "/v2").headers == ((b"retry-after", b"1"),)
     made.clock.now += 0.11
     made.access.authenticate_peer(bob)
     for _ in range(3):

@@ -12,7 +12,7 @@ import pytest
 from mpidl.serving.access.rules import OpenAccess
 from mpidl.serving.endpoints import grpc as endpoint
 from mpidl.serving.endpoints.grpc import make_server
-from mpidl.serving.protocol.errors import Unauthenticated
+from mpidl.serving.protocol.errors import InvalidRequest, Unauthenticated
 from mpidl.serving.settings import ServerSettings
 from mpidl.serving.wire import SERVICE, load_messages
 from tests.unit.serving.helpers import Made, with_server
@@ -109,3 +109,26 @@ def test_messages_of_strangers_are_not_read(tmp_path: Path) -> None:
         assert sum(pushing.sent.values()) <= 50 * 65535
 
     with_port(tmp_path, test)
+
+
+def test_a_long_error_keeps_its_code_and_remedy(tmp_path: Path) -> None:
+    async def fail(request: Any) -> None:
+        raise InvalidRequest("a" + "ü" * 20000, remedy="send less")
+
+    async def test(made: Made, port: int) -> None:
+        made.server.infer = fail
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await infer(port)
+        assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
+        assert caught.value.details().endswith("send less")
+
+    with_port(tmp_path, test)
+
+
+def test_an_unknown_model_is_not_ready(tmp_path: Path) -> None:
+    async def test(made: Made) -> None:
+        for name, version in ("other", ""), ("m", "99"):
+            request = load_messages().ModelReadyRequest(name=name, version=version)
+            assert not (await endpoint.Service(made.server).model_ready(request)).ready
+
+    with_server(tmp_path, test)

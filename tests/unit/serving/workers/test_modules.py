@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import runpy
 from pathlib import Path
@@ -44,6 +45,10 @@ class Inverse(torch.nn.Module):
     def forward(self, x):
         return 1 / x.view(len(x), -1)
 
+class Echo(torch.nn.Module):
+    def predict_step(self, batch):
+        return {"text": batch["text"], "embedding": torch.full((len(batch["text"]), 2), torch.inf)}
+
 class Steps(torch.nn.Module):
     def __init__(self):
         super().__init__()
@@ -70,6 +75,7 @@ def collate(samples):
     return {name: 2 * torch.stack([sample[name] for sample in samples]) for name in samples[0]}
 """
 X = np.float32([[1, -2, 3], [4, 5, 6]])
+ECHO = 'path = "net.py:Echo", allow_nan = true'
 JOINING = "max_batch_size = 64, max_queue_delay_microseconds = 20000"
 DECLARED = 'input = [{name = "x", data_type = "TYPE_FP32", dims = [-1]}]'
 
@@ -293,3 +299,49 @@ def test_a_load_reads_the_files_that_the_code_opens(run):
             await served.repository.load("m")
 
     run(test, m='path = "scaled.py:Net"')
+
+
+def json_request(values, name="x", datatype="FP32", **more):
+    tensor = {"name": name, "datatype": datatype, "shape": np.shape(values), "data": values}
+    return {"inputs": [tensor], **more}
+
+
+def test_json_takes_nonfinite_inputs_and_never_turns_infinity_into_nan(run):
+    async def test(served):
+        label = 'NaN \\" -Infinity'
+        request = json_request([[np.nan, np.inf, -np.inf, 2]], id=label)
+        _, response = await served.call("m/infer", request)
+        assert str(response["outputs"][0]["data"]) == "[None, 0.0, -0.0, 0.5]"
+        assert response["id"] == label
+        for datatype in "FP16", "FP32", "BF16":
+            status, response = await served.call("m/infer", json_request([[0]], "x", datatype))
+            assert status == 400 and "binary" in response["error"]
+        request = json_request([[0]], parameters={"binary_data_output": True})
+        _, body = await served.post("/v2/models/m/infer", json.dumps(request).encode())
+        assert body.endswith(np.float32("inf").tobytes())
+        status, body = await served.post("/v1/embeddings", b'{"model": "e", "input": "a"}')
+        assert status == 400 and b"base64" in body
+
+    run(test, m='path = "net.py:Inverse", allow_nan = true', e=ECHO)
+
+
+def test_samples_of_variable_size_and_strings_arrive_whole(run):
+    async def test(served):
+        assert (await served.call("m/infer", json_request([[1 / 3] * 30000])))[0] == 200
+        request = json_request(["a\0", "b"], "text", "BYTES", outputs=[{"name": "text"}])
+        assert (await served.call("e/infer", request))[1]["outputs"][0]["data"] == ["a\0", "b"]
+
+    run(test, m=f'path = "net.py:Inverse", max_batch_size = 1, {DECLARED}', e=ECHO)
+
+
+def test_a_stop_finishes_all_batches_of_an_accepted_request(run):
+    async def test(served):
+        body = json.dumps({"model": "e", "input": ["a"] * 9, "encoding_format": "base64"}).encode()
+        request = asyncio.create_task(served.post("/v1/embeddings", body))
+        while not served.repository.find("e").users:
+            await asyncio.sleep(0)
+        assert await served.server.drain()
+        assert len(json.loads((await request)[1])["data"]) == 9
+        assert (await served.post("/v1/embeddings", body))[0] == 503
+
+    run(test, e=f"{ECHO}, max_batch_size = 2")

@@ -273,6 +273,28 @@ def test_a_model_that_writes_nothing(tmp_path: Path) -> None:
     helpers.with_server(tmp_path, test)
 
 
+@pytest.mark.parametrize("is_unloaded", [False, True])
+def test_draining_waits_for_all_prompts_of_a_request(tmp_path: Path, is_unloaded: bool) -> None:
+    async def test(made: Made) -> None:
+        made.transport.hold = True
+        body = b'{"model": "m", "prompt": ["ab", "cd"], "max_tokens": 5, "seed": 1, "top_k": -1}'
+        task = asyncio.create_task(made.post("/v1/completions", body))
+        await settle()
+        if is_unloaded:
+            await made.repository.unload("m")
+        draining = asyncio.create_task(made.server.drain())
+        await settle()
+        assert not draining.done()
+        made.transport.hold = False
+        made.transport.release()
+        texts = [choice["text"] for choice in json.loads((await task)[1])["choices"]]
+        assert texts == [expect(prompt, 5, seed=1) for prompt in ("ab", "cd")]
+        assert await draining
+        await made.repository.load("m")  # which `with_writers` inspects
+
+    with_writers(tmp_path, test)
+
+
 def test_draining_waits_for_texts(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
