@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import sys
 import zlib
 from collections.abc import Iterable
 from numbers import Real
@@ -18,7 +19,7 @@ from torch.utils.data import ConcatDataset, Subset
 
 from mpidl.accelerator.checksums import HostChecksums, dense_tensor, fold_bits
 from mpidl.launch.steps import parameter_groups
-from mpidl.launch.verify.history import OptimizerFingerprint, short_digest
+from mpidl.launch.verify.history import BEST_SCORES, Matches, OptimizerFingerprint, short_digest
 from mpidl.patches import private
 from mpidl.usercode.inspection import attributes_of, is_a, leaves_of
 
@@ -106,6 +107,15 @@ def take_fingerprint(optimizer: Optimizer, checksums: HostChecksums) -> Optimize
 def find_instances(kind: type) -> list[Any]:
     """Return all objects of a class in this process. This takes about 0.1 s."""
     return [value for value in gc.get_objects() if type.__subclasscheck__(kind, type(value))]
+
+
+def find_dropped_scores() -> Matches:
+    """Return a mismatch if a resumed Lightning Trainer has a best model, but not its score."""
+    for package in filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning"))):
+        for saver in find_instances(package.callbacks.ModelCheckpoint):
+            if saver.monitor and saver.best_model_path and not saver.best_k_models:
+                return {BEST_SCORES: False}
+    return {}
 
 
 def _schedulers_of(optimizer: Optimizer) -> list[LRScheduler]:

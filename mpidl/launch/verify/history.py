@@ -16,6 +16,7 @@ OPTIMIZER = "optimizer"
 RATE = "learning rate"
 SCHEDULE = "learning rate schedule"
 ORDER = "sample order"
+BEST_SCORES = "best scores of ModelCheckpoint"
 Matches = dict[str, bool | None]  # whether each part matches; None if that is unknown
 
 
@@ -144,6 +145,8 @@ class RestartVerdict(msgspec.Struct, frozen=True):
         heads = {None: "restarted", 0: "started again from step 0"}
         head = heads.get(self.step, f"resumed at step {self.step}")
         remark = f" ({self.remark})" if self.remark else ""
+        if self.parts.get(BEST_SCORES) is False:
+            remark += "; give ModelCheckpoint the same dirpath in all jobs"
         return f"{head}: {'; '.join(clauses) or 'not verified'}{remark}"
 
 

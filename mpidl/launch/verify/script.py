@@ -67,6 +67,7 @@ class ScriptVerification:
     """
 
     def __init__(self, run: Path, step: int) -> None:
+        from mpidl.launch.verify.fingerprints import find_dropped_scores
         from mpidl.launch.verify.samples import SampleVerifier
         from mpidl.launch.verify.verifier import ExpectedRestart, RestartVerifier
 
@@ -82,7 +83,11 @@ class ScriptVerification:
         self.verifier.on_checkpoint = self._add_position
         with suppress(MpidlError):  # this version of PyTorch has other iterators
             observe_loaders(self._note_batch)
-        restart = ExpectedRestart(is_possible_only=count_jobs(run) < 2, on_verdict=self._resume)
+        restart = ExpectedRestart(
+            is_possible_only=count_jobs(run) < 2,
+            further_parts=find_dropped_scores,
+            on_verdict=self._resume,
+        )
         if not restart.is_possible_only:
             self.verifier.expect(_read_history(run), step, restart)
         elif (earlier := _find_earlier_run(run)) is not None:

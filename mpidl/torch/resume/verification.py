@@ -30,8 +30,9 @@ def _trains_any(parameters: Callable[[], Iterable[Tensor]], optimizer: Optimizer
     return not set(map(id, parameters())).isdisjoint(map(id, optimized_tensors(optimizer)))
 
 
-def _sample_order() -> Matches:
-    return {ORDER: all_match(order_checks)} if order_checks else {}
+def _further_parts(dropped: Iterable[str]) -> Matches:
+    order: Matches = {ORDER: all_match(order_checks)} if order_checks else {}
+    return order | dict.fromkeys(dropped, False)
 
 
 class LoopVerification:
@@ -70,8 +71,14 @@ class LoopVerification:
             script.store()
         return encoded
 
-    def expect(self, saved: bytes | None, rank: int, step: int = 0) -> None:
-        """Verify the next optimizer step against the result of `capture`, if there is one."""
+    def expect(
+        self, saved: bytes | None, rank: int, step: int = 0, dropped: Iterable[str] = ()
+    ) -> None:
+        """Verify the next optimizer step against the result of `capture`, if there is one.
+
+        Args:
+            dropped: The names of parts that are known not to be restored.
+        """
         history = FingerprintHistory.decode(saved or b"")
         script = active_verification()
         if not list(self._parameters()):  # the script saves its model in another way
@@ -80,7 +87,7 @@ class LoopVerification:
             script.verifier.expected = None
         order_checks.clear()
         self._verifier.rank = rank
-        restart = ExpectedRestart(is_known=True, further_parts=_sample_order)
+        restart = ExpectedRestart(is_known=True, further_parts=partial(_further_parts, dropped))
         self._verifier.expect(history, step, restart)
 
 

@@ -59,6 +59,9 @@ class TrainerCheckpoints(ExitStack[bool | None]):
     Args:
         is_complete: Returns whether the library has finished writing a checkpoint directory.
         device: The device of this rank's collectives.
+
+    Attributes:
+        dropped: The parts of the checkpoint that the library has not restored.
     """
 
     def __init__(
@@ -78,6 +81,7 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         self.folder, self._interval = folder, interval
         self._is_complete, self._device = is_complete, device
         self._is_stopping = False
+        self.dropped: list[str] = []
         is_distributed = c10d.is_available() and c10d.is_initialized()
         self.rank: int = c10d.get_rank() if is_distributed else 0
         self.size: int = c10d.get_world_size() if is_distributed else 1
@@ -165,7 +169,7 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         self._nan_watch = NanWatch(dict(module.named_parameters()))
         self._verification = LoopVerification(module.parameters)
         if saved is not None:
-            self._verification.expect(saved.get("fingerprint"), self.rank, step)
+            self._verification.expect(saved.get("fingerprint"), self.rank, step, self.dropped)
         self._interval.restart(step)
         launch.note_resume(step)
 

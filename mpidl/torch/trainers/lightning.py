@@ -21,11 +21,14 @@ import torch
 
 from mpidl.errors import ConfigError
 from mpidl.files import partial_path, publish
+from mpidl.launch.verify.history import BEST_SCORES
+from mpidl.log import logger
 from mpidl.nn.torch.lightning.classes import lightning_bases
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.sources import has_state
 from mpidl.torch.resume.verification import saving_with_fingerprint
+from mpidl.torch.trainers.best_models import link_best_models, relocate_best_models
 from mpidl.torch.trainers.checkpoints import Method, TrainerCheckpoints, report
 from mpidl.torch.trainers.local import (
     LoadedWeights,
@@ -75,12 +78,16 @@ class LightningHooks:
     def __init__(self, folder: Path, interval: CommitInterval) -> None:
         self._folder, self._interval = folder, interval
         self._fit: LightningFit | None = None
+        self.default_savers: set[str] = set()  # the keys of ModelCheckpoints without a dirpath
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _new_callback, (self._folder, self._interval)
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         """Attach to a call of `fit`, unless it belongs to a `Tuner` or to `fast_dev_run`."""
+        for saver in trainer.checkpoint_callbacks:  # their `setup` runs later, and sets a dirpath
+            if getattr(saver, "dirpath", "") is None:
+                self.default_savers.add(saver.state_key)
         is_tuning = any(getattr(other, "_early_exit", False) for other in trainer.callbacks)
         if stage != "fit" or is_tuning or trainer.fast_dev_run:
             return
@@ -131,19 +138,45 @@ class LightningFit:
         self._sums: dict[str, dict[str, Any]] = {}  # restored, and not yet added to Lightning's
         self._is_saving = self._has_copied_loader = False
         checkpoints.wrap(trainer._checkpoint_connector, "resume_start", self._choose_file)
-        checkpoints.wrap(trainer._checkpoint_connector, "restore_callbacks", self._keep_weights)
+        checkpoints.wrap(trainer._checkpoint_connector, "restore_callbacks", self._load_callbacks)
         # Lightning's handlers communicate and save in the middle of a step, and requeue the job.
         checkpoints.wrap(trainer._signal_connector, "register_signal_handlers", lambda _: None)
         checkpoints.wrap(trainer.strategy, "process_dataloader", self._process_loader)
         checkpoints.wrap(self._loop, "advance", self._advance)
 
     def _choose_file(self, original: Method, path: Any = None, *args: Any, **kwargs: Any) -> None:
+        if self._source and path and self.checkpoints.rank == 0:
+            logger.notice(f"resuming from {self._source} instead of ckpt_path={str(path)!r}")
         original(str(self._source / FILE) if self._source else path, *args, **kwargs)
 
-    def _keep_weights(self, original: Method) -> None:
+    def _load_callbacks(self, original: Method) -> None:
+        if not self._source:
+            original()
+            return
+        trainer = self._trainer
+        states = trainer._checkpoint_connector._loaded_checkpoint.get("callbacks", {})
+        for saver in trainer.checkpoint_callbacks:
+            state = states.get(saver.state_key, {})
+            if state.get("best_k_models") and state.get("dirpath", saver.dirpath) != saver.dirpath:
+                self._keep_best_models(saver, state)
+        unclaimed = states.keys() - {callback.state_key for callback in trainer.callbacks}
+        self.checkpoints.dropped += sorted(f"callback {key}" for key in unclaimed)
         original()
-        if self._source:
-            self._loaded = LoadedWeights(self._trainer.lightning_module)
+        self._loaded = LoadedWeights(trainer.lightning_module)
+
+    def _keep_best_models(self, saver: Any, state: dict[str, Any]) -> None:
+        """Adapt the saved state of a ModelCheckpoint to its new folder, or warn. Collective."""
+        problem = "the script has set another dirpath"  # perhaps to start a new ranking
+        if saver.state_key in self._callback.default_savers and self.checkpoints.rank == 0:
+            problem = link_best_models(state, saver.dirpath)
+        if problem := self._trainer.strategy.broadcast(problem):
+            self.checkpoints.dropped.append(BEST_SCORES)
+            self.checkpoints.warn(
+                f"ModelCheckpoint forgets the best models before this restart ({problem}). To "
+                f"keep them, pass dirpath={state['dirpath']!r}"
+            )
+        else:
+            state.update(relocate_best_models(state, saver.dirpath))
 
     def _process_loader(self, original: Method, loader: Any) -> Any:
         if not self._trainer.training:
@@ -187,6 +220,7 @@ class LightningFit:
                 name: getattr(fetcher, name, []) for name in ("batches", "fetched", "done")
             },
             "reloaded": trainer.fit_loop._last_train_dl_reload_epoch,
+            "should_stop": bool(trainer.should_stop),  # an early stop may wait for `min_epochs`
             "accumulation": trainer.accumulate_grad_batches,
             "gradients": {name: tensor.grad for name, tensor in manual if tensor.grad is not None},
             "metrics": dict(trainer.callback_metrics),
@@ -211,6 +245,7 @@ class LightningFit:
                 pass
         trainer.fit_loop._last_train_dl_reload_epoch = saved["reloaded"]
         trainer.accumulate_grad_batches = saved["accumulation"]
+        trainer.should_stop |= saved.get("should_stop", False)
         trainer.callback_metrics.update(saved["metrics"])
         self._sums = saved["sums"]
         for name, gradient in saved["gradients"].items():

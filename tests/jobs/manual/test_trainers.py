@@ -88,3 +88,10 @@ def test_interrupted_runs_equal_uninterrupted_ones(terminal, ranks, cases):
     assert "order match" in output and "NOT restored" not in output
     losses = [record for record in read_records(terminal) if "loss" in record]
     assert {record.get("split") for record in losses} == {None, "validation"}
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_best_models_survive_a_restart_or_are_reported_as_lost(terminal, ranks):
+    program = PROGRAM.with_name("best_models_program.py")
+    output = terminal.run(f"mpidl launch --nproc-per-node {ranks} {program}", STOPPED)
+    assert output.count("all-equal") == ranks, output
