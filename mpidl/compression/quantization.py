@@ -353,13 +353,14 @@ class Float16(Quantized):
         """All-reduce in place, sending float16 values and summing in float32.
 
         Raises:
-            CollectiveError: The sum is beyond the largest float16; on every rank.
+            CollectiveError: The sum is beyond the largest float16, and the group has
+                `checks_overflow`; on every rank.
         """
         self._enqueue(values, group, key, layout)
         self._check_enqueued(group)
 
     def _enqueue(self, values: Any, group: Group, key: str, layout: Layout = ()) -> None:
-        is_checked = self.dtype == FLOAT16 and values.size
+        is_checked = self.dtype == FLOAT16 and values.size and group.checks_overflow
         peak = array_module(values).maximum(values.max(), -values.min()) if is_checked else None
         super().reduce(values, group, key, layout)
         if is_checked:

@@ -17,6 +17,8 @@ from mpidl.errors import NumericsError
 
 # A prime, so that the rows of a weight matrix do not line up with the columns of the checksum.
 _COLUMNS = 2039
+_EARLY_CHECKS = (1, 2, 3, 8, 32, 128)
+_INTERVAL = 512
 _CAUSE = (
     "the model or the training code probably changes it outside the optimizer, from data or "
     "random numbers that differ between ranks"
@@ -25,6 +27,11 @@ _REMEDY = (
     "make that change identical on all ranks (all-reduce or broadcast its inputs), or make the "
     "tensor a buffer if it is not trained"
 )
+
+
+def is_check_due(exchanges: int) -> bool:
+    """Return whether the replicas should be compared after `exchanges` gradient all-reduces."""
+    return exchanges in _EARLY_CHECKS or exchanges % _INTERVAL == 0
 
 
 def tensor_checksum(array: Any) -> int:

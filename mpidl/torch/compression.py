@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from inspect import getattr_static
 from typing import Any
 
 import torch
+
+from mpidl.log import logger
+from mpidl.torch.resume.group import is_first_rank
 
 
 class TensorCompressor:
@@ -46,4 +50,16 @@ class Compression:
 
 def settings_of(compression: Any) -> Any:
     """Convert a `compression` argument to a value of the setting `sync.compression`."""
-    return getattr(compression, "name", compression) or "none"
+    setting = getattr(compression, "name", compression) or "none"
+    base = Half if setting == Half.name else TensorCompressor
+    is_custom = hasattr(compression, "compress") and any(
+        getattr_static(compression, member, None) is not getattr_static(base, member)
+        for member in ("compress", "decompress", "dtype")
+    )
+    if is_custom and isinstance(setting, str) and is_first_rank():
+        name = getattr(compression, "__name__", type(compression).__name__)
+        logger.warning(
+            f"the methods and dtype of the compressor {name} are ignored for gradients, which are "
+            f'sent with compression={setting!r}; pass one of mpidl\'s compressors, such as "bf16"'
+        )
+    return setting

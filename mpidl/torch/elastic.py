@@ -18,8 +18,10 @@ from typing import Any
 import torch
 
 from mpidl.comm import context as job
-from mpidl.errors import STOPPED
+from mpidl.errors import STOPPED, MpidlError
+from mpidl.files import write_file
 from mpidl.fleet.stopping import should_stop, stops
+from mpidl.log import logger
 from mpidl.torch import ranks
 from mpidl.torch.resume.contents import LoopContents, OtherNamesError
 from mpidl.torch.resume.files import Entries
@@ -29,6 +31,10 @@ FOLDER = "elastic"  # default parent directory of the commits
 # Keys of a sampler's position. Release 0.3.0 shuffled differently; an epoch that it began keeps
 # its key and its order.
 _POSITION, _FORMER_POSITION = "processed_num", "used"
+FINISHED = "finished"  # a file with the number of the last commit when `run` returned
+# The default folder and the digest of the names of each state whose `run` has returned
+_finished: set[tuple[Path, str]] = set()
+_writers: dict[Path, object] = {}  # folder -> the token of the last state that has committed there
 
 
 class State(SavedState):
@@ -37,20 +43,27 @@ class State(SavedState):
     Args:
         folder: Directory of the checkpoints. Defaults to `elastic/NAME`, where NAME is the script's
             name. If that directory belongs to a state with different keyword names, a checksum of
-            the names is appended to the path.
+            the names is appended to the path. After a function of `run` has returned, the next
+            state with the same names gets `elastic/NAME-state-2`, and so on.
         keep: Number of commits to keep.
         values: The objects and values to save, as for `mpidl.torch.State`.
     """
 
     def __init__(self, folder: str | Path | None = None, *, keep: int = 2, **values: Any) -> None:
         default = Path(FOLDER) / (Path(sys.argv[0]).stem or "python")
-        digest = zlib.crc32(" ".join(sorted(values)).encode())
-        self._alternative = None if folder else Path(f"{default}-{digest:08x}")
+        self._names_digest = f"{zlib.crc32(' '.join(sorted(values)).encode()):08x}"
+        self._default_folder = None if folder else default
+        self._writer_token = object()
         super().__init__(folder or default, keep=keep, **values)
         self._resets: list[Callable[[], None]] = []
         self._committed: dict[str, Any] | None = None  # the plain values of the latest commit
         self._initial: Entries | None = None
         self._keep_initial()
+        if type(self).save is not State.save and type(self).commit is State.commit:
+            self._warn(
+                f"commit() does not call {type(self).__name__}.save, unlike in Horovod. To save "
+                "further state, pass an object with state_dict() and load_state_dict()"
+            )
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute. If it replaces a module, optimizer or sampler, save the new object."""
@@ -88,15 +101,31 @@ class State(SavedState):
 
     def commit(self, step: int | None = None) -> Path:
         """Save the state, then exit if the batch system has requested a stop."""
-        path = super().commit(step)
-        self._note_commit()
+        path = self._write_commit(step)
         self.check_host_updates()
         return path
 
     def save(self) -> None:
         """Save the state without checking for a stop request."""
-        super().commit()
+        self._write_commit(None)
+
+    def _write_commit(self, step: int | None) -> Path:
+        path = super().commit(step)
+        self._warn_if_shared("replaces")
+        _writers[self._folder.absolute()] = self._writer_token
         self._note_commit()
+        return path
+
+    def _warn_if_shared(self, action: str) -> bool:
+        """Warn, and return True, if another state of this process has written the last commit."""
+        if _writers.get(self._folder.absolute(), self._writer_token) is self._writer_token:
+            return False
+        self._warn(
+            f"this elastic state {action} the commits that another state of this program has "
+            f"written to {self._folder}. To keep them apart, as in Horovod, give each state its "
+            "own folder=..."
+        )
+        return True
 
     def restore(self) -> bool:
         """Load the last commit, and return whether a commit exists. Collective.
@@ -114,17 +143,63 @@ class State(SavedState):
         try:
             has_commit = super().restore()
         except OtherNamesError:
-            if self._alternative in (None, self._folder):
+            if self._folder != self._default_folder:
                 raise
+            alternative = Path(f"{self._folder}-{self._names_digest}")
             self._warn(
                 f"{self._folder} holds the commits of a state with other names, so this state "
-                f"uses {self._alternative}. To resume from those commits, give it the same names"
+                f"uses {alternative}. To resume from those commits, give it the same names"
             )
-            self._folder = self._alternative or self._folder
+            self._folder = alternative
             has_commit = super().restore()
         if has_commit:
+            if self._committed is None:
+                self._report_resume()
             self._note_commit()
         return has_commit
+
+    def _report_resume(self) -> None:
+        """Log where a new state resumes, as a warning unless a job seems to be interrupted."""
+        is_shared = self._warn_if_shared("resumes from")
+        _writers[self._folder.absolute()] = self._writer_token
+        if is_shared or not self._context.is_root:
+            return
+        text = f"the elastic state resumes from commit {self._commits} in {self._folder}"
+        remedy = "To start over, delete that folder, or pass another folder=..."
+        with suppress(OSError):
+            if (self._folder / FINISHED).read_bytes() == b"%d" % self._commits:
+                self._warn(f"{text}, whose training has finished. {remedy}")
+                return
+        logger.notice(f"{text}. {remedy}")
+
+    def _skip_finished_folders(self) -> None:
+        """Move on from default folders in which this process has finished training. Collective."""
+        first = self._default_folder
+        if first is None or first != self._folder:
+            return
+
+        def choose() -> str:
+            folder = first
+            number = 1
+            while (folder.absolute(), self._names_digest) in _finished and folder.is_dir():
+                number += 1
+                folder = Path(f"{first}-state-{number}")
+            if folder != first:
+                logger.notice(
+                    f"this elastic state commits to {folder}, since an earlier one has finished in "
+                    f"{first}. To continue from that state, pass folder={str(first)!r}"
+                )
+            return str(folder)
+
+        chosen = self._context.on_root(choose, f"looking into {first}", str)
+        self._folder = self._default_folder = Path(chosen)
+
+    def _note_finished(self, *, is_root: bool) -> None:
+        if self._default_folder is not None and self._committed is not None and is_root:
+            _finished.add((self._default_folder.absolute(), self._names_digest))
+            if self._folder.is_dir():
+                with suppress(OSError, MpidlError):  # the file only selects a later message
+                    write_file(self._folder / FINISHED, b"%d" % self._commits)
 
     def check_host_updates(self) -> None:
         """Exit with `STOPPED` if any rank has received a stop request. Collective."""
@@ -137,9 +212,11 @@ class State(SavedState):
         As in Horovod, modules and optimizers are broadcast in their current state, while plain
         values such as counters are first reset to their last committed values.
         """
-        if self._committed is None and self._resume():
-            self.on_reset()
-            return
+        if self._committed is None:
+            self._skip_finished_folders()
+            if self._resume():
+                self.on_reset()
+                return
         vars(self).update(self._committed or {})
         self._contents.broadcast(vars(self))
         for part in self._contents.parts.values():
@@ -177,7 +254,11 @@ def run(function: Callable[..., Any]) -> Callable[..., Any]:
     def start(state: State, *args: Any, **options: Any) -> Any:
         ranks.init()
         state.sync()
-        return function(state, *args, **options)
+        is_root = ranks.rank() == 0  # the function may call `shutdown`
+        result = function(state, *args, **options)
+        if isinstance(state, State):
+            state._note_finished(is_root=is_root)
+        return result
 
     return start
 

@@ -13,13 +13,14 @@ import torch
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
+from mpidl.log import logger
 from mpidl.patches import private
 from mpidl.torch.collectives import Adasum, Average, Sum, grouped_allreduce_
 from mpidl.torch.compression import Compression, settings_of
 from mpidl.torch.gradients.step import StepExchange
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.errors import with_horovod_errors
-from mpidl.torch.ranks import ProcessSet, group_of, init
+from mpidl.torch.ranks import ProcessSet, group_of, init, rank
 from mpidl.torch.values import copy_parameters, keeping_originals, overwritten
 
 # Horovod's options after `op`, in its order. The first three only tune how gradients are sent.
@@ -211,6 +212,8 @@ def DistributedOptimizer(
     options |= zip((*_HOROVOD_OPTIONS, "process_set"), horovod_options, strict=False)
     process_set = options.pop("process_set", process_set)
     group = group_of(process_set)
+    compression = settings_of(compression)
+    _warn_of_ignored(op, options | {"compression": compression, "strategy": strategy})
     mixin: type = _Distributed
     if group is not None and not group.included():
         mixin = _Local
@@ -228,9 +231,21 @@ def DistributedOptimizer(
         )
         exchange.passes = backward_passes_per_step
         exchange.sparse_as_dense = options.get("sparse_as_dense", False)
-        exchange.is_compressed = settings_of(compression) != "none"
+        exchange.is_compressed = compression != "none"
         _attach(optimizer, exchange)
     return _mix_in(optimizer, mixin)
+
+
+def _warn_of_ignored(op: str, options: dict[str, Any]) -> None:
+    """Warn of the arguments that are set, but have no effect."""
+    defaults = {"gradient_predivide_factor": 1, "compression": "none", "strategy": "allreduce"}
+    names = [name for name, value in options.items() if value and value != defaults.get(name)]
+    reason = "op=Adasum combines uncompressed updates of all ranks"
+    if op != Adasum:
+        names = [name for name in names if name in _HOROVOD_OPTIONS[:3]]
+        reason = "gradients are divided before their sum, and are sent in buckets of bucket_mib"
+    if names and rank() == 0:
+        logger.warning(f"DistributedOptimizer ignores {', '.join(names)}: {reason}")
 
 
 def _unique_names(optimizer: Any, named: Iterable[tuple[str, Any]] | None) -> dict[int, str]:
@@ -249,8 +264,8 @@ def _unique_names(optimizer: Any, named: Iterable[tuple[str, Any]] | None) -> di
 
 def _settings(strategy: str, compression: Any, options: dict[str, Any]) -> SyncConfig:
     options = {name: value for name, value in options.items() if name not in _HOROVOD_OPTIONS}
-    if (chosen := settings_of(compression)) != "none":
-        options["compression"] = chosen
+    if compression != "none":
+        options["compression"] = compression
     return DistributedStrategy(strategy, options).settings()
 
 

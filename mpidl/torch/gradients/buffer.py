@@ -193,6 +193,7 @@ class GradientBuffer:
         strategy = build_strategy(settings, parameters, context, run)
         assert isinstance(strategy, SynchronousStrategy), "the exchange accepts no others"
         self.strategy = strategy
+        strategy.group.checks_overflow = strategy.averages_locally  # GradScaler needs infinities
         self._host_row = None if on_host else _move_flags_to_host(strategy)
         if on_gpu:
             report_device(device, strategy.group)

@@ -15,6 +15,7 @@ from mpidl.distributed.arrays import TensorBuffer
 from mpidl.errors import NumericsError
 from mpidl.nn.torch.step.graph import IGNORED, has_summed_term, has_weighted_mean
 from mpidl.sync.consistency import compare_later, require_identical
+from mpidl.sync.consistency import is_check_due as is_check_due
 from mpidl.torch.gradients.tracking import is_lazy
 
 _SUMMED = (
@@ -61,8 +62,6 @@ def _backward_roots() -> list[Any]:
     return []
 
 
-_EARLY_CHECKS = (1, 2, 3, 8, 32, 128)
-_INTERVAL = 512
 _MAX_NAMES = 5
 _CAUSE = (
     "forward or the loop changes it from local data (such as Embedding with max_norm, or "
@@ -74,11 +73,6 @@ _REMEDY = (
     "average its inputs with mpidl.torch.allreduce, or call mpidl.torch.broadcast_parameters "
     "after it"
 )
-
-
-def is_check_due(exchanges: int) -> bool:
-    """Return whether the replicas should be compared after `exchanges` gradient all-reduces."""
-    return exchanges in _EARLY_CHECKS or exchanges % _INTERVAL == 0
 
 
 def require_identical_parameters(group: Group, parameters: Mapping[str, Any], when: str) -> None:

@@ -458,3 +458,78 @@ def test_the_timeline_has_both_phases_of_a_call(folder):
     [row] = [event["pid"] for event in events if event.get("args") == {"name": "allreduce.loss"}]
     phases = [event["name"] for event in events if event["pid"] == row and event["ph"] == "X"]
     assert phases == ["NEGOTIATE_ALLREDUCE", "ALLREDUCE"]
+
+
+@pytest.fixture
+def messages(capfd):
+    """Return a function that returns what rank 0 has logged since its last call."""
+    return lambda: hvd.broadcast_object(capfd.readouterr().err)
+
+
+def test_each_fold_has_its_own_commits_also_after_a_restart(folder, monkeypatch, messages):
+    monkeypatch.chdir(folder)
+    steps = []
+
+    @hvd.elastic.run
+    def train(state):
+        while state.epoch < 2:
+            steps.append((state.fold, state.epoch))
+            state.epoch += 1
+            state.commit()
+            if len(steps) == 3:
+                raise InterruptedError
+
+    def run_job():
+        monkeypatch.setattr(hvd.elastic, "_finished", set())
+        monkeypatch.setattr(hvd.elastic, "_writers", {})
+        for fold in range(3):
+            train(hvd.elastic.TorchState(fold=fold, epoch=0))
+
+    with pytest.raises(InterruptedError):
+        run_job()
+    assert "warning" not in messages()
+    run_job()
+    assert steps == [(fold, epoch) for fold in range(3) for epoch in range(2)]
+    finished, interrupted = (line for line in messages().splitlines() if "resumes" in line)
+    assert "warning" in finished and "warning" not in interrupted
+
+
+def test_states_that_share_a_folder_get_a_warning(folder, messages):
+    hvd.elastic.TorchState(folder=folder, epoch=3).commit()
+    state = hvd.elastic.TorchState(folder=folder, epoch=0)
+    state.sync()
+    assert state.epoch == 3 and "another state" in messages()
+    state.commit()
+    assert not messages()
+    type("Custom", (hvd.elastic.State,), {"save": lambda self: None})(folder)
+    assert "Custom.save" in messages()
+
+
+def test_fp16_compression_delivers_an_overflow_and_recovers():
+    weight = torch.nn.Parameter(torch.ones(100))
+    optimizer = torch.optim.SGD([weight])
+    hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.fp16, op=hvd.Sum)
+    for gradient, expected in (40000, torch.inf), (1e6, torch.inf), (1, hvd.size()):
+        optimizer.zero_grad()
+        (weight * gradient).sum().backward()
+        optimizer.synchronize()
+        assert weight.grad.tolist() == [expected] * 100
+
+
+class Rounding(hvd.Compression.none):
+    compress = staticmethod(lambda tensor: (tensor.round(), None))
+
+
+@pytest.mark.parametrize(
+    ("options", "ignored"),
+    [
+        ({"compression": Rounding}, "Rounding"),
+        ({"num_groups": 2}, "num_groups"),
+        ({"compression": hvd.Compression.fp16, "op": hvd.Adasum}, "compression"),
+        ({"compression": hvd.Compression.fp16, "gradient_predivide_factor": 1.0}, ""),
+    ],
+)
+def test_ignored_arguments_get_one_warning(options, ignored, messages):
+    hvd.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)]), **options)
+    text = messages()
+    assert ignored in text and text.count("ignore") == bool(ignored)

@@ -157,6 +157,7 @@ class BucketExchange:
     def _sum_compressed(
         self, part: Array, bucket: Bucket, compressor: Compressor, group: Group
     ) -> None:
+        group.checks_overflow = self.group.checks_overflow  # it may be the group between the nodes
         layouts = bucket.layouts(self.parameters)
         on_device = compressor._stays_on_device(part, group)
         reduce: Callable[..., None] = compressor._enqueue if on_device else compressor.reduce
