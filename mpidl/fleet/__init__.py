@@ -16,8 +16,8 @@ same order. To run a complete step in one call, use `mpidl.train.step.engine.Tra
 page docs/reference/fleet.md also covers in situ training.
 
 A collective Paddle script runs with this module in place of `paddle.distributed.fleet`. If Paddle
-is installed, the module also has `DataParallel`, `DistributedBatchSampler` and
-`fused_allreduce_gradients`.
+is installed, the module also has `DataParallel`, `DistributedBatchSampler`, `distributed_scaler`
+and `fused_allreduce_gradients`.
 """
 
 from importlib import import_module
@@ -62,7 +62,12 @@ __all__ = [
 ]
 
 # These names import Paddle, so `from mpidl.fleet import *` omits them.
-_OPTIONAL = ("DataParallel", "DistributedBatchSampler", "fused_allreduce_gradients")
+_OPTIONAL = (
+    "DataParallel",
+    "DistributedBatchSampler",
+    "distributed_scaler",
+    "fused_allreduce_gradients",
+)
 
 
 def __getattr__(name: str) -> Any:

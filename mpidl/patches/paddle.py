@@ -10,6 +10,7 @@ from mpidl.patches.replace import AttributePatch
 
 if TYPE_CHECKING:
     from paddle import Tensor
+    from paddle.nn import Layer
     from paddle.optimizer import Optimizer
 
 DATA_PARALLEL = AttributePatch("paddle.DataParallel", "average gradients over the MPI ranks")
@@ -28,6 +29,11 @@ def optimized_parameters(optimizer: Optimizer) -> list[Tensor]:
     for entry in optimizer._parameter_list or ():
         parameters += entry["params"] if isinstance(entry, dict) else [entry]
     return parameters
+
+
+def persistent_tensors(layer: Layer) -> dict[str, Tensor]:
+    """Return a layer's parameters and persistable buffers, whatever its `state_dict` returns."""
+    return dict(layer._obtain_parameters_buffers())
 
 
 def reset_cached_rank() -> bool:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeAlias
 
 from mpidl import collectives
@@ -19,7 +20,7 @@ from mpidl.comm.transport import array_module, on_its_gpu
 from mpidl.distributed import devices, groups, objects, operations
 from mpidl.distributed.arrays import FlatBuffer, checked_buffer
 from mpidl.distributed.groups import ProcessGroup, resolve_group
-from mpidl.distributed.paddle import is_paddle_object
+from mpidl.distributed.paddle import has_bool_dtype, is_paddle_object
 from mpidl.distributed.paddle.tasks import PaddleTask, start_receiving, start_sending
 from mpidl.errors import CollectiveError
 
@@ -48,13 +49,29 @@ def call_as_paddle(name: str, args: Sequence[object], options: Mapping[str, obje
     return result
 
 
-def _reduction(op: str | int) -> str:
+def _reduction(op: str | int, tensor: Tensor) -> str:
     """Return mpidl's name of a `ReduceOp`, which is an integer if it is Paddle's own."""
-    return _NUMBERED_REDUCTIONS.get(op, str(op))
+    name = _NUMBERED_REDUCTIONS.get(op, str(op))
+    if not has_bool_dtype(tensor):
+        return name
+    if name == "mean":
+        raise CollectiveError("booleans have no mean", remedy="cast the tensor to float32")
+    return "max" if name == "sum" else name  # a logical or
 
 
 def _buffer(tensor: Tensor, what: str, *, writable: bool = False) -> FlatBuffer:
-    return checked_buffer(tensor, what, writable=writable, booleans=what != "reduce_scatter")
+    return checked_buffer(tensor, what, writable=writable, booleans=True)
+
+
+@contextmanager
+def _as_numbers(tensor: Tensor, what: str) -> Iterator[Tensor]:
+    """Yield the tensor to reduce in place, or its bytes if it is boolean."""
+    if not has_bool_dtype(tensor):
+        yield tensor
+        return
+    buffer = _buffer(tensor, what, writable=True)
+    yield buffer.array
+    buffer.store()
 
 
 def _split(
@@ -105,13 +122,16 @@ def _empty_like(tensor: Tensor) -> Tensor:
 def _all_reduce(
     tensor: Tensor, op: str | int = "sum", group: Members = None, sync_op: bool = True
 ) -> None:
-    operations.all_reduce(tensor, _reduction(op), group=group)
+    with _as_numbers(tensor, "all_reduce") as numbers:
+        operations.all_reduce(numbers, _reduction(op, tensor), group=group)
 
 
 def _reduce(
     tensor: Tensor, dst: int = 0, op: str | int = "sum", group: Members = None, sync_op: bool = True
 ) -> None:
-    operations.reduce(tensor, root=groups.rank_in(group, dst), op=_reduction(op), group=group)
+    root = groups.rank_in(group, dst)
+    with _as_numbers(tensor, "reduce") as numbers:
+        operations.reduce(numbers, root=root, op=_reduction(op, tensor), group=group)
 
 
 def _broadcast(tensor: Tensor, src: int = 0, group: Members = None, sync_op: bool = True) -> None:
@@ -187,7 +207,7 @@ def _reduce_scatter(
     members = resolve_group(group).group()
     target = _buffer(tensor, "reduce_scatter", writable=True)
     whole = _concatenate(tensor_list, members.size, target.array, "reduce_scatter")
-    target.array[...] = collectives.reduce_scatter(whole, comm=members, op=_reduction(op))
+    target.array[...] = collectives.reduce_scatter(whole, comm=members, op=_reduction(op, tensor))
     target.store()
 
 

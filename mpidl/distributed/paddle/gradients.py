@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 from weakref import WeakMethod, proxy
 
 import numpy as np
 import paddle
-from numpy.typing import NDArray
 from paddle import Tensor
 
 from mpidl.backend import create_ops
+from mpidl.collectives import Group
 from mpidl.comm.context import Context
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, NumericsError
+from mpidl.log import logger
 from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.patches.paddle import call_after_accumulation
 from mpidl.sync import AllReduce, RunInfo, StepScalars
+from mpidl.sync.consistency import is_check_due, require_identical
 
 MakeStrategy = Callable[[FlatParameters, Context, RunInfo], AllReduce]
 
@@ -31,6 +33,7 @@ class PaddleBuckets:
 
     def __init__(self, named: Mapping[str, Tensor], context: Context, make: MakeStrategy) -> None:
         self.named = dict(named)
+        self._ranks = context.size
         is_wide = any(tensor.dtype == paddle.float64 for tensor in named.values())
         self._dtype = "float64" if is_wide else "float32"
         specs = [ParameterSpec(name, tuple(tensor.shape)) for name, tensor in named.items()]
@@ -38,7 +41,12 @@ class PaddleBuckets:
         self._flat = FlatParameters(specs, create_ops("numpy"), self._dtype, spare=spare)
         self._flat.untouched = False
         self._strategy = make(self._flat, context, RunInfo(ranks=context.size, concurrent=True))
+        self.group = self._strategy.group
+        self.group.checks_overflow = False  # GradScaler relies on infinite sums
         self._overlaps = self._strategy.overlap == "thread"
+        # After the strategy, which may have moved the buffer into shared memory
+        slots = self._flat.slots
+        self._views = {name: np.asarray(slots[name].view(self._flat.gradients)) for name in named}
         self._sent: set[str] = set()
         self._is_outdated = False  # a gradient has changed after it was sent
 
@@ -46,7 +54,7 @@ class PaddleBuckets:
         """Free the strategy's thread and communicators. Collective."""
         if self._strategy.exchange.thread is not None:
             self._strategy.exchange.thread.close()
-        self._strategy.group.free()
+        self.group.free()
 
     def send_early(self, name: str) -> None:
         """Start to send a gradient during the backward pass, if communication can overlap it."""
@@ -67,7 +75,21 @@ class PaddleBuckets:
         for (name, tensor), count in zip(self.named.items(), counts, strict=True):
             if count:
                 dtype = tensor.dtype if tensor.grad is None else tensor.grad.dtype
-                tensor.grad = paddle.to_tensor(self._view(name), place=tensor.place).astype(dtype)
+                tensor.grad = paddle.to_tensor(self._views[name], place=tensor.place).astype(dtype)
+
+    def average_main(self) -> None:
+        """Call `average`, but use `main_grad` for the parameters that have it. Collective."""
+        parameters = self.named
+        self.named = parameters | {
+            name: MainGradient(tensor)
+            for name, tensor in parameters.items()
+            if hasattr(tensor, "main_grad")
+            and (tensor.main_grad is not None or tensor.grad is None)
+        }
+        try:
+            self.average()
+        finally:
+            self.named = parameters
 
     def _all_reduce(self) -> list[float]:
         for name in self.named:
@@ -81,13 +103,10 @@ class PaddleBuckets:
         self._strategy.step(StepScalars(count=1), lambda: None)
         return list(np.asarray(flags).tolist())
 
-    def _view(self, name: str) -> NDArray[Any]:
-        return np.asarray(self._flat.slots[name].view(self._flat.gradients))
-
     def _store(self, name: str) -> None:
         gradient = self.named[name].grad
         if gradient is None:
-            self._view(name)[...] = 0
+            self._views[name][...] = 0
             return
         if not (gradient.is_dense() and gradient.is_floating_point()):
             raise ConfigError(
@@ -96,7 +115,61 @@ class PaddleBuckets:
                 remedy="set sparse=False in Embedding; store a complex parameter as two real ones",
             )
         values = gradient.astype(self._dtype).numpy()
-        np.divide(values, self._strategy.context.size, out=self._view(name))
+        np.divide(values, self._ranks, out=self._views[name])
+
+
+class MainGradient:
+    """A parameter whose `grad` is its `main_grad`, the float32 gradient of mixed precision."""
+
+    def __init__(self, parameter: Tensor) -> None:
+        self._parameter = parameter
+        self.place = parameter.place
+        self.dtype = paddle.float32
+
+    @property
+    def grad(self) -> Tensor | None:
+        return self._parameter.main_grad
+
+    @grad.setter
+    def grad(self, mean: Tensor) -> None:
+        if self._parameter.main_grad is None:
+            self._parameter.main_grad = mean
+        else:
+            paddle.assign(mean, self._parameter.main_grad)
+
+
+class ReplicaWatch:
+    """Compares the parameters of the ranks after a few exchanges, and warns once if they differ."""
+
+    def __init__(self) -> None:
+        self._exchanges = 0
+        self._has_warned = False
+
+    def count_exchange(self) -> bool:
+        """Count an exchange, and return whether to call `compare` now."""
+        self._exchanges += 1
+        return is_check_due(self._exchanges) and not self._has_warned
+
+    def compare(self, named: Iterable[tuple[str, Tensor]], group: Group) -> None:
+        """Warn on rank 0 if a parameter differs between the ranks. Collective."""
+        try:
+            require_identical(
+                group,
+                replicated_arrays(named),
+                when=f"in gradient exchange {self._exchanges}",
+                cause="the ranks train different networks",
+                remedy="load weights on all ranks, or before fleet.distributed_model, and use "
+                "equal optimizers; if that is intended, set the parameter's no_sync = True",
+            )
+        except NumericsError as error:
+            self._has_warned = True
+            if group.rank == 0:
+                logger.warning(str(error))
+
+
+def replicated_arrays(named: Iterable[tuple[str, Tensor]]) -> dict[str, Any]:
+    """Return host copies of the tensors that should be identical on all ranks."""
+    return {name: tensor.numpy() for name, tensor in named if not getattr(tensor, "no_sync", False)}
 
 
 class PaddleReplica:
@@ -113,6 +186,7 @@ class PaddleReplica:
         self.is_due = False
         self._context = context
         self._make = make
+        self._watch = ReplicaWatch()
         self._buckets: PaddleBuckets | None = None
         self._has_new_parameters = False
         self._syncs = True  # the latest forward pass was outside `no_sync`
@@ -153,6 +227,8 @@ class PaddleReplica:
             self._buckets = PaddleBuckets(self.named, self._context, self._make)
         if self._buckets is not None:
             self._buckets.average()
+            if self._watch.count_exchange():
+                self._watch.compare(self._layer.named_parameters(), self._buckets.group)
 
     def close(self) -> None:
         """Free the buffer. Collective."""

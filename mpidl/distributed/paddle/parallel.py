@@ -6,12 +6,13 @@ import gc
 import os
 from collections.abc import Iterable, Iterator, Sized
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 import paddle
 from paddle import Tensor
+from paddle.amp import GradScaler
 from paddle.nn import Layer
 
 from mpidl.comm import context as ranks
@@ -19,11 +20,22 @@ from mpidl.comm.context import Context
 from mpidl.distributed.groups import ProcessGroup
 from mpidl.distributed.objects import broadcast_parameters
 from mpidl.distributed.paddle.backward import paddle_backward
-from mpidl.distributed.paddle.gradients import MakeStrategy, PaddleBuckets, PaddleReplica
+from mpidl.distributed.paddle.gradients import (
+    MakeStrategy,
+    PaddleBuckets,
+    PaddleReplica,
+    ReplicaWatch,
+    replicated_arrays,
+)
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.nn import FlatParameters
-from mpidl.patches.paddle import DATA_PARALLEL, INIT_PARALLEL_ENV, reset_cached_rank
+from mpidl.patches.paddle import (
+    DATA_PARALLEL,
+    INIT_PARALLEL_ENV,
+    persistent_tensors,
+    reset_cached_rank,
+)
 from mpidl.sync import AllReduce, RunInfo
 
 _INIT_FIRST = "call fleet.init or init_parallel_env earlier, directly after the imports"
@@ -40,6 +52,7 @@ class PaddleRanks:
     context: Context
     make_strategy: MakeStrategy
     fused: PaddleBuckets | None = None
+    fused_watch: ReplicaWatch = field(default_factory=ReplicaWatch)
 
     @cached_property
     def group(self) -> ProcessGroup:
@@ -134,6 +147,12 @@ class DataParallel(Layer):  # type: ignore[misc]
         attached = _attached_ranks()
         with attached.context.fail_together("distributing the model"):
             _check_layer(layers, group)
+        is_tuned = (strategy, comm_buffer_size, last_comm_buffer_size) != (None, 25, 1)
+        if is_tuned and attached.context.is_root:
+            logger.warning(
+                "DataParallel ignores strategy, comm_buffer_size and last_comm_buffer_size; set "
+                "the bucket size with fleet.init(bucket_mib=...)"
+            )
         self._layers = layers  # Paddle's name, which scripts use to unwrap the model
         self._syncs = True
         self._replica = None
@@ -157,6 +176,13 @@ class DataParallel(Layer):  # type: ignore[misc]
             yield
         finally:
             self._syncs = previous
+
+    def scale_loss(self, loss: Tensor) -> Tensor:
+        """Return the loss unchanged, as Paddle does since 2.0."""
+        return loss
+
+    def apply_collective_grads(self) -> None:
+        """Do nothing, as in Paddle since 2.0: `backward` has averaged the gradients."""
 
     def state_dict(self, *args: Any, **keywords: Any) -> Any:
         """Return the state of the wrapped layer, without a prefix in its keys."""
@@ -196,9 +222,12 @@ def _reject_group(group: object) -> None:
 
 
 def _broadcast_state(layer: Layer, group: ProcessGroup) -> None:
-    state = layer.state_dict()
-    names = [name for name, tensor in state.items() if not getattr(tensor, "no_sync", False)]
-    arrays = {name: state[name].numpy() for name in names}
+    state = persistent_tensors(layer)
+    known = set(map(id, state.values()))
+    for name, value in layer.state_dict().items():  # which may add tensors, as well as omit some
+        if isinstance(value, Tensor) and id(value) not in known:
+            state.setdefault(name, value)
+    arrays = replicated_arrays(state.items())
     broadcast_parameters(arrays, group=group)
     for name, array in arrays.items():
         state[name].set_value(array)
@@ -217,7 +246,14 @@ def fused_allreduce_gradients(parameter_list: Iterable[Tensor], hcg: None = None
             buckets.close()
         named = {f"parameter {index}": tensor for index, tensor in enumerate(tensors)}
         buckets = attached.fused = PaddleBuckets(named, attached.context, attached.make_strategy)
-    buckets.average()
+    buckets.average_main()
+    if attached.fused_watch.count_exchange():
+        attached.fused_watch.compare(buckets.named.items(), buckets.group)
+
+
+def distributed_scaler(scaler: GradScaler) -> GradScaler:
+    """Return the scaler unchanged, as Paddle does: all ranks see the same averaged gradients."""
+    return scaler
 
 
 class DistributedBatchSampler(paddle.io.DistributedBatchSampler):  # type: ignore[misc]

@@ -12,7 +12,8 @@ from functools import cache, wraps
 from importlib import import_module
 from typing import ParamSpec, TypeVar
 
-from mpidl.distributed.paddle import is_paddle_object
+from mpidl.distributed.paddle import has_bool_dtype, is_paddle_object
+from mpidl.errors import CollectiveError
 from mpidl.log import logger
 
 _Arguments = ParamSpec("_Arguments")
@@ -22,6 +23,7 @@ KEYWORDS = frozenset(
     {"backend", "dst", "gather_list", "in_tensor_list", "obj", "object_list", "out_tensor_list"}
     | {"ranks", "src", "sync_op", "tensor", "tensor_list"}
 )
+REDUCE_IN_PLACE = ("all_reduce", "reduce")
 TAKE_LISTS = ("gather", "reduce_scatter", "scatter")  # as their second argument in Paddle
 # Names of `paddle.distributed` that mpidl lacks, with what to use instead
 REPLACEMENTS = {
@@ -89,11 +91,17 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
 
     @wraps(function)
     def call(*args: _Arguments.args, **options: _Arguments.kwargs) -> _Result:
-        if (options or len(args) > 1 or not positional) and is_paddles(args, options):
-            calls = import_module("mpidl.distributed.paddle.calls")  # which imports `function`
-            result: _Result = calls.call_as_paddle(name, args, options)
-            return result
-        return function(*args, **options)
+        if not ((options or len(args) > 1 or not positional) and is_paddles(args, options)):
+            try:
+                return function(*args, **options)
+            except CollectiveError:
+                # Only Paddle reduces booleans. mpidl rejects them before it communicates.
+                is_plain = args and name in REDUCE_IN_PLACE and own_keywords.isdisjoint(options)
+                if not (is_plain and is_paddle_object(args[0]) and has_bool_dtype(args[0])):
+                    raise
+        calls = import_module("mpidl.distributed.paddle.calls")  # which imports `function`
+        result: _Result = calls.call_as_paddle(name, args, options)
+        return result
 
     return call
 

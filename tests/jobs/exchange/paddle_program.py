@@ -136,6 +136,56 @@ def check_training():
     compare("plain", 2e-3)
 
 
+def check_replicas():
+    fleet.init()
+    paddle.seed(dist.rank())
+    net = Net()
+    net.state_dict = lambda: {"scale": net.scale * 2, "epoch": 1}
+    net.register_buffer("offset", paddle.rand([2]))
+    net.rare.weight.no_sync = True
+    model = fleet.distributed_model(net)
+    assert net.offset.tolist() == dist.broadcast_object(net.offset.tolist())
+    with patch.object(logger, "warning") as warning:
+        for step in range(3):
+            model.scale_loss(loss_of(model, paddle.to_tensor(BATCHES[0]))).backward()
+            model.apply_collective_grads()
+            assert warning.call_count == (step > 0 and fleet.is_first_worker())
+            net.last.bias.set_value(paddle.rand([1]))
+    with patch.object(logger, "warning") as warning:
+        fleet.DataParallel(Net(), comm_buffer_size=5)
+        strategy = fleet.DistributedStrategy()
+        strategy.nccl_comm_num = 2
+        fleet.init(strategy=strategy)
+    assert warning.call_count == 2 * fleet.is_first_worker()
+
+
+def check_mixed_precision():
+    fleet.init(compression="fp16")
+    net = nn.Linear(2, 1)
+    model = fleet.distributed_model(net)
+    optimizer = paddle.optimizer.SGD(parameters=net.parameters())
+    scaler = paddle.amp.GradScaler()
+    assert fleet.distributed_scaler(scaler) is scaler
+    (1e6 * model(paddle.ones([1, 2]))).backward()
+    assert net.weight.grad.isinf().all()
+    optimizer.clear_grad(set_to_zero=False)
+    fleet.init()
+    main = net.weight.main_grad = paddle.full([2, 1], 1.0 * dist.rank() * dist.size())
+    net.bias.main_grad = None if dist.rank() else paddle.full([1], 1.0 * dist.size())
+    fleet.fused_allreduce_gradients(net.parameters(), None)
+    assert main.tolist() == [[sum(range(dist.size()))]] * 2 and net.bias.main_grad.item() == 1
+    assert net.weight.grad is None
+
+
+def check_booleans():
+    for options in {}, {"op": dist.ReduceOp.MAX}, {"op": dist.ReduceOp.PROD}:
+        for call in dist.all_reduce, dist.reduce:
+            flags = paddle.to_tensor([True, dist.rank() == 1, False])
+            call(flags, **options)
+            expected = [1, options.get("op") != "product", 0]
+            assert dist.broadcast_object(flags.numpy().view("u1").tolist()) == expected
+
+
 def check_flags():
     strategy = fleet.DistributedStrategy()
     strategy.hybrid_configs = {"dp_degree": dist.size(), "mp_degree": 1}
@@ -212,6 +262,9 @@ if __name__ == "__main__":
     check_samplers()
     check_training()
     check_collectives()
+    check_booleans()
+    check_replicas()
+    check_mixed_precision()
     check_flags()
     check_bad_models()
     assert not fleet.should_stop()
