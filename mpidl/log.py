@@ -73,6 +73,7 @@ class _Logger:
         self._logger.setLevel(self._logger.level or logging.INFO)
         self._logger.propagate = False
         self._logger.addHandler(_Handler())
+        self.share_warning: Callable[[str], None] | None = None  # set by the watchdog
 
     def log(self, level: int, text: str, label: str, *, framed: bool = False) -> None:
         """Log a message. If `framed` is true, print it between two horizontal lines."""
@@ -103,6 +104,14 @@ class _Logger:
 
     def warning(self, text: str, *, framed: bool = False) -> None:
         self.log(logging.WARNING, text, "warning", framed=framed)
+
+    def shared_warning(self, text: str) -> None:
+        """Warn of a fault that any rank may find. Of the ranks with the same text, one prints it.
+
+        This is not collective. Ranks that mpidl has not connected each print their own warning.
+        """
+        if not _WARNINGS_MUTED.get():
+            (self.share_warning or self.warning)(text)
 
     def error(self, text: str, rank: int | None = None) -> None:
         self.log(logging.ERROR, text, "error" if rank is None else f"error on rank {rank}")

@@ -2,7 +2,8 @@
 
     mpirun -n 2 python ensemble.py
 
-With more ranks than members, each member trains data-parallel.
+With more ranks than members, each member trains data-parallel. A second start continues in runs/,
+so `sbatch train.sbatch ensemble.py` trains across time limits.
 """
 
 import numpy as np
@@ -23,7 +24,7 @@ run = mpidl.fit(
     seed=member,
     comm=part,
     output=f"runs/member-{member}",
-    overwrite=True,
+    resume=True,
     verbose=False,
 )
 parameters = np.array([[0.5, 0.5]], np.float32)

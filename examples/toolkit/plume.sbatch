@@ -19,9 +19,16 @@ stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its ti
         mpirun --bind-to none "$@" &
         ranks=$!
         # Bash runs a trap at once only while it is in `wait`.
-        while kill -0 $ranks 2>/dev/null; do wait $ranks; done
-        wait $ranks
-        status=$?
+        wait $ranks # until they end, or the signal arrives
+        # If only some ranks stop, as in an ensemble, the others may wait for them forever.
+        for _ in $(seq 100); do kill -0 $ranks 2>/dev/null || break; sleep 1; done
+        if kill $ranks 2>/dev/null; then
+            echo "ending the ranks that still run 100 s after the signal"
+            status=75
+        else
+            wait $ranks
+            status=$?
+        fi
     fi
     [ $status != 0 ] || return 0
     # The warning kills a program that is still starting. Every stage can be repeated.

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Simulates once, then trains across time limits. With mpidl's environment active, in this folder:
 #     sbatch train.sbatch
+#     sbatch train.sbatch ensemble.py    # another program than train.py
 # With GPUs, request one rank for each. Avoid --gpus-per-task, which hides them from each other:
 #     sbatch --gpus-per-node=4 --ntasks-per-node=4 train.sbatch
 #SBATCH --job-name=heat
@@ -16,16 +17,23 @@
 
 # SLURM signals this script 120 s before the time limit, and Open MPI forwards that to the ranks.
 # Bash runs a trap at once only while it is in `wait`.
-mpirun --bind-to none python train.py &
+mpirun --bind-to none python "${1:-train.py}" &
 ranks=$!
 trap 'kill -USR1 $ranks' USR1
-while kill -0 $ranks 2>/dev/null; do wait $ranks; done
-wait $ranks
-status=$?
+wait $ranks # until they end, or the signal arrives
+# If only some ranks stop, as in an ensemble, the others may wait for them forever.
+for _ in $(seq 100); do kill -0 $ranks 2>/dev/null || break; sleep 1; done
+if kill $ranks 2>/dev/null; then
+    echo "ending the ranks that still run 100 s after the signal"
+    status=75
+else
+    wait $ranks
+    status=$?
+fi
 
-# 75 is fleet.STOPPED: train.py has saved, and is not finished.
+# 75 is fleet.STOPPED: the program has saved, and is not finished.
 [ $status = 75 ] || exit $status
-echo "requeueing; if the job does not return, continue it with: sbatch train.sbatch"
+echo "requeueing; if the job does not return, continue it with: sbatch train.sbatch $*"
 until reply=$(scontrol requeue "$SLURM_JOB_ID" 2>&1); do
     echo "$reply"
     # A busy controller is asked again, until the time limit ends this script.

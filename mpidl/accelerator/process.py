@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
-from mpidl.environment import RANK_VARIABLES
+from mpidl.environment import RANK_VARIABLES, SIZE_VARIABLES
 
 
 @dataclass
@@ -18,6 +18,7 @@ class ProcessPlace:
 
     Attributes:
         rank: Its rank; None before `init`.
+        size: The number of ranks; None before `init`.
         local_rank: Its index among the communicator's ranks on its node.
         node_index: Its index among all the job's processes on its node.
         ops_gpu: The GPU that is current only because `create_ops` has switched to it.
@@ -32,6 +33,7 @@ class ProcessPlace:
     """
 
     rank: int | None = None
+    size: int | None = None
     local_rank: int = 0
     node_index: int = 0
     ops_gpu: int | None = None
@@ -46,8 +48,11 @@ class ProcessPlace:
         """Return `rank`. In an mpi4py program that has not called `init`, ask the launcher."""
         if self.rank is not None:
             return self.rank
-        values = (os.environ.get(name, "") for name in RANK_VARIABLES)
-        return int(next(filter(str.isdecimal, values), 0))
+        return _read_count(RANK_VARIABLES, 0)
+
+    def find_size(self) -> int:
+        """Return `size`, or before `init` the number of ranks that the launcher has started."""
+        return self.size or _read_count(SIZE_VARIABLES, 1)
 
     def current_gpu(self) -> int:
         """Return CuPy's current GPU. A thread without one inherits the main thread's GPU."""
@@ -78,6 +83,11 @@ class ProcessPlace:
 
 
 this_process = ProcessPlace()
+
+
+def _read_count(variables: tuple[str, ...], default: int) -> int:
+    values = (os.environ.get(name, "") for name in variables)
+    return int(next(filter(str.isdecimal, values), default))
 
 
 def is_cupy(value: object) -> bool:

@@ -55,12 +55,12 @@ class BenchCommand(Command, frozen=True):
         """Run the benchmark. Collective, except for `serve`."""
         if self.what == "serve":
             return bench_serve.run(self.load, self.seconds, self.plot, quiet=self.json)
-        from mpidl.collectives import get_group
+        from mpidl.collectives.group import get_complete_group
 
         context = init()
         with context.fail_together("measuring"):
             _check(self, context.size)
-        group = get_group(context.comm)
+        group = get_complete_group(context.comm)
         measure = _network if self.what == "network" else _collectives
         return measure(self, context, group)
 

@@ -26,14 +26,14 @@ class TuneCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Time the algorithms and save the table. Collective."""
-        from mpidl.collectives import get_group
         from mpidl.collectives.dispatch import layout_key, table_path
+        from mpidl.collectives.group import get_complete_group
         from mpidl.performance import tune
 
         context = init()
         with context.fail_together("tuning"):
             check_several("mpidl tune", context.size)
-        group = get_group(context.comm)
+        group = get_complete_group(context.comm)
         path = self.output or table_path()
         rows = tune.measure_sizes(group, int(self.largest_mib * (1 << 20)))
         table = tune.fastest_by_size(rows)

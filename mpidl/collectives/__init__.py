@@ -6,6 +6,7 @@ time for any number of ranks.
 Concepts and the modules that own them:
 
 * Large messages in pieces: `transfer.py`.
+* Strided arrays and tensors as flat buffers: `buffers.py`.
 """
 
 from mpidl.collectives.api import (
@@ -24,6 +25,7 @@ from mpidl.collectives.api import (
     send,
 )
 from mpidl.collectives.group import Group, get_group
+from mpidl.collectives.rows import all_gather_rows
 from mpidl.collectives.schedule import Exchange
 from mpidl.compat import provide_former_names
 
@@ -32,6 +34,7 @@ __all__ = [
     "Group",
     "Window",
     "all_gather",
+    "all_gather_rows",
     "all_reduce",
     "all_to_all",
     "barrier",

@@ -31,6 +31,7 @@ from mpidl.comm.device.nccl import CommunicatorKey
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
+from mpidl.comm.reservation import Reservation, find_reservation, number_nodes
 from mpidl.comm.resources import current_run
 from mpidl.comm.transport import array_module, has_device
 from mpidl.environment import GPU_AWARE, GUARD
@@ -150,6 +151,9 @@ class Group(Activity):
         cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
 
+    _is_incomplete = False  # whether it comes from a reservation, and has run no collective
+    _reservation: Reservation | None = None
+
     def __init__(self, comm: MPITypes.Comm | Context, *, name: str = "world") -> None:
         mpi.initialize()
         comm = get_communicator(comm)
@@ -160,9 +164,7 @@ class Group(Activity):
         self.tensor_sums: dict[tuple[object, object], TensorCommunicator] = {}
         self.guard = GUARD.value  # rank 0's values replace these two
         self.tuning_table: dict[str, list[tuple[int, str]]] = {}
-        with self.during(CREATION), meeting_of(comm, CREATION).during(CREATION):
-            watchdog.watch_group(cast("MPITypes.Intracomm", comm))
-            self._connect(comm)
+        self._open_communicator(comm)
         self.route: Route | None = None
         self._routes: dict[str, Route] = {}  # by PyTorch's device type, or "cupy"
         self._sharing_run: int | None = None  # see `share_within_run`
@@ -179,13 +181,32 @@ class Group(Activity):
         self.cleanups: list[Callable[[], None]] = []
         self.is_freed = False
 
-    def _connect(self, comm: MPITypes.Comm) -> None:
+    def _open_communicator(self, comm: MPITypes.Comm) -> None:
+        if self._reservation is not None:
+            self._use_reservation(self._reservation)
+            return
+        with self.during(CREATION), meeting_of(comm, CREATION).during(CREATION):
+            watchdog.watch_group(cast("MPITypes.Intracomm", comm))
+            check_may_send()
+            self._use_clone(clone(comm))
+            self._connect()
+
+    def _use_clone(self, comm: MPITypes.Comm) -> None:
         MPI = mpi.load()
-        check_may_send()
-        self.comm = watched(clone(comm), self)
+        self.comm = watched(comm, self)
         self.protected = is_protected(comm)
         self.requests = self.comm.requests if self.protected else MPI.Request
         self.nobody = MPI.PROC_NULL
+
+    def _complete(self) -> None:
+        """Finish the set-up that a reservation has left to the first collective."""
+        if self._is_incomplete:
+            with self.during(CREATION):
+                self._connect()
+            self._is_incomplete = False
+
+    def _connect(self) -> None:
+        MPI = mpi.load()
         self._adopt_root_settings()
         self.node_comm = self.comm.Split_type(MPI.COMM_TYPE_SHARED, self.rank)
         self.comms.append(self.node_comm)
@@ -193,10 +214,10 @@ class Group(Activity):
         ranks = objects.allgather(self.comm, (first, _RankDevices.here()), tuple[int, _RankDevices])
         first_ranks, devices = zip(*ranks, strict=True)
         self._compare_devices(devices)
-        order = {first: index for index, first in enumerate(dict.fromkeys(first_ranks))}
-        self.nodes = tuple(order[first] for first in first_ranks)
-        self.node_count = len(order)
-        self.piece = tcp.choose_piece(self.comm, self.nodes)
+        if not self._is_incomplete:
+            self.nodes = number_nodes(first_ranks)
+            self.node_count = max(self.nodes) + 1
+            self.piece = tcp.choose_piece(self.comm, self.nodes)
         shareable = not self.protected or self.comm.shares_memory
         several = shareable and self._may_share() and self.node_comm.Get_size() > 1
         self.shared: Any = SharedNode(self.node_comm, self) if several else None
@@ -285,6 +306,7 @@ class Group(Activity):
             like: A `TensorArray`, or anything else for CuPy arrays.
             messages: Reason not to use NCCL, or "" to allow it.
         """
+        self._complete()
         kind = _kind_of(like)
         if kind not in self._routes:
             from mpidl.collectives.device import choose_route, choose_tensor_route
@@ -322,6 +344,7 @@ class Group(Activity):
 
     def reads_devices(self, like: Any = None) -> bool:
         """Detect whether MPI can read arrays of a kind on all ranks. May be collective."""
+        self._complete()
         route = self._routes.get(_kind_of(like))
         if type(like) is TensorArray:
             return route is not None and route.aware
@@ -363,8 +386,23 @@ class Group(Activity):
                 route.by_nccl.communicator.release()
         if self._backends is not None:
             self._backends.free()
-        self.node_comm.Free()
+        if not self._is_incomplete:
+            self.node_comm.Free()
         self.comm.Free()
+
+    def _use_reservation(self, reservation: Reservation) -> None:
+        """Prepare for calls between some ranks, without communicating."""
+        check_may_send()
+        self._is_incomplete = True
+        self.key = reservation.placeholder.key
+        reservation.take()
+        self.is_being_created = False
+        self._use_clone(reservation.comm)
+        self.nodes = reservation.nodes
+        self.node_count = max(self.nodes) + 1
+        self.piece = reservation.piece
+        self.shared = self.fast = self._backends = self._unequal = None
+        self.shares = self.mixed = self._may_become_mixed = False
 
 
 def share_within_run(group: Group) -> Group:
@@ -394,7 +432,9 @@ def _kind_of(array: Any) -> str:
 def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
     """Return the `Group` of a communicator or a `Context`. A `Group` is returned unchanged.
 
-    The first call for a communicator creates its group, and is collective.
+    The first call for a communicator creates its group, and is collective. For a `Context`, and for
+    the communicator that `init` was called with, it does not communicate: their first collective
+    sets up shared memory and compares the GPUs.
 
     Raises:
         CollectiveError: `comm` is not a communicator.
@@ -419,8 +459,17 @@ def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
         _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, group: group.free())
     group: Group | None = comm.Get_attr(_keyval)
     if group is None:
-        group = Group(comm)
+        group = Group.__new__(Group)  # not a subclass, since the fast paths compare the type
+        group._reservation = find_reservation(comm)
+        Group.__init__(group, comm)
         group.is_direct = True
         comm.Set_attr(_keyval, group)
     _latest = (given, group)
+    return group
+
+
+def get_complete_group(comm: MPITypes.Comm | Context | Group) -> Group:
+    """Do as `get_group`, and finish the group's set-up. Collective."""
+    group = get_group(comm)
+    group._complete()
     return group

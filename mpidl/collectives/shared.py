@@ -396,7 +396,8 @@ def disagreement(ranks: Iterable[int], calls: Iterable[str]) -> CollectiveError:
         calls = [
             f"{call} ({block} from each rank)" for call, block in zip(calls, blocks, strict=True)
         ]
-        remedy += "; distributed.all_gather_object gathers arrays of different lengths"
+    if len(gathers) == len(calls) and len({match[2] for match in gathers}) > 1:
+        remedy += "; mpidl.collectives.all_gather_rows gathers arrays of different lengths"
     listed = "; ".join(f"rank {rank}: {call}" for rank, call in zip(ranks, calls, strict=True))
     return CollectiveError(
         f"the ranks disagree on the collective: {listed}",

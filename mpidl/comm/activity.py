@@ -474,6 +474,7 @@ class RankActivity(NamedTuple):
         collectives: How many of the `begun` operations involve all ranks; -1 if it is not known.
         peer: See `Activity.peer`.
         line: The line of the user's program, or "".
+        entry_point: The function of mpidl that this line has called, or "".
     """
 
     begun: int
@@ -482,6 +483,7 @@ class RankActivity(NamedTuple):
     collectives: int = -1
     peer: int | None = None
     line: str = ""
+    entry_point: str = ""
 
 
 def find_abandoned(states: dict[int, RankActivity], group: Activity) -> Iterator[tuple[int, int]]:

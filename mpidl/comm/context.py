@@ -34,6 +34,7 @@ from mpidl.comm.nodes import handshake
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS, is_protected
 from mpidl.comm.rendezvous import barrier_at_start
+from mpidl.comm.reservation import find_reservation, reserve_group
 from mpidl.compat import with_former_names
 from mpidl.environment import CHANNEL, SECURITY, THREAD_LEVEL
 from mpidl.errors import (
@@ -171,6 +172,8 @@ class Context:
     def select(self, color: int) -> Context:
         """Split the ranks by `color`, and return the context of this rank's subset. Collective."""
         comm: Any = self.comm.Split(color, self.rank)
+        if parent := find_reservation(self.comm):
+            reserve_group(comm, comm, self.node, parent)
         return _with_communicator(self, comm)
 
     def alone(self) -> Context:
@@ -317,7 +320,15 @@ def init(
         _warn_if_kept(_context)
         return _context
     given = None if comm is None else get_communicator(comm)
-    return _offer_default(_open_context(given, patience if timeout is None else timeout))
+    context = _open_context(given, patience if timeout is None else timeout)
+    _reserve_groups(context, mpi.load().COMM_WORLD if given is None else given)
+    return _offer_default(context)
+
+
+def _reserve_groups(context: Context, given: MPITypes.Comm) -> None:
+    """Allow calls between some ranks, with either form of `comm=`. Collective."""
+    for comm in (context.comm, given):
+        reserve_group(comm, context.comm, context.node, find_reservation(context.comm))
 
 
 def get_communicator(ranks: MPITypes.Comm | Context) -> MPITypes.Comm:
@@ -371,6 +382,7 @@ def join_ranks(
         context = init(timeout=timeout)
     else:
         context = _offer_default(_find_context(get_communicator(comm), timeout))
+        _reserve_groups(context, get_communicator(comm))
     if is_world:
         _is_released = False
     return context
@@ -420,6 +432,7 @@ def _offer_default(context: Context) -> Context:
 
 def _publish_place(context: Context) -> None:
     this_process.rank = context.rank
+    this_process.size = context.size
     this_process.local_rank = context.local_rank
     this_process.node_index = context._node_index
 
@@ -631,6 +644,8 @@ def _abort_job(
         print_traceback(explained)
     if context is None or mpi.is_finalized:
         return
+    if prints:
+        watchdog.flush_warnings()
     flush_logs()
     if agreed and mpi.all_end(HEAD_START):
         with ends_process(ABORT_LIMIT):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from mpidl.comm import mpi
 from mpidl.comm.activity import (
     ANY_PEER,
+    CREATION,
     PROGRAM_ENDED,
     Activity,
     RankActivity,
@@ -24,6 +25,25 @@ DEADLOCK_REMEDY = (
     "arguments; look for a branch or a loop length that depends on the rank"
 )
 _PLURALS = {"has": "have", "is": "are", "does": "do", "waits": "wait"}
+
+
+def explain_setup(entry_points: Iterable[str]) -> str:
+    """Return the remedy if a call between some ranks waits for the set-up of its group, or "".
+
+    Args:
+        entry_points: The functions of mpidl within which ranks are creating a group.
+    """
+    for name in entry_points:
+        if name in ("send", "recv", "run_rounds"):
+            return (
+                f"call mpidl.collectives.get_group(comm) once on all ranks before this {name}: "
+                "mpidl's first call on a communicator needs all its ranks"
+            )
+    return ""
+
+
+def _explain_setup_of(states: dict[int, RankActivity]) -> str:
+    return explain_setup(state.entry_point for state in states.values() if state.call == CREATION)
 
 
 def describe_activity(
@@ -47,7 +67,9 @@ def describe_activity(
         final = (total for key, total in list(retired) if hash_key(key) == group_id)
         return RankActivity(count, "", stack, next(final, -1), line=line)
     peer = group.peer if group.is_lockstep else ANY_PEER
-    return RankActivity(count, str(call or ""), stack, count - group.pairwise, peer, line)
+    entry_point = "" if main is None else main.entry_point
+    collectives = count - group.pairwise
+    return RankActivity(count, str(call or ""), stack, collectives, peer, line, entry_point)
 
 
 def find_missing_ranks(group: Activity, answers: dict[int, RankActivity]) -> dict[int, str]:
@@ -120,7 +142,9 @@ def describe_timeout(
     else:
         lines = ["all ranks are in this collective: messages are lost or very slow"]
     arrived = {rank: state for rank, state in answers.items() if rank not in (missing or ())}
-    if is_deadlock:
+    if setup := _explain_setup_of(answers):
+        remedy = f"what to do: {setup}"
+    elif is_deadlock:
         remedy = f"this is a deadlock\n  what to do: {DEADLOCK_REMEDY}"
     else:
         option = "MPIDL_WATCHDOG, in seconds" if group.timeout is None else "timeout= of the group"
@@ -148,8 +172,8 @@ def describe_ended_rank(
     if group.world[finished] != finished:
         who += f" (rank {group.world[finished]} of the job)"
     head = f"the program of {who} has ended, and rank {rank} waits for it in {states[rank].call}"
-    remedy = (
-        "what to do: run the same steps on all ranks, and base the decision to stop on a "
+    remedy = _explain_setup_of(states) or (
+        "run the same steps on all ranks, and base the decision to stop on a "
         "value that all ranks share, such as the mean of a loss (mpidl.distributed.all_reduce)"
     )
-    return "\n  ".join([head, *_format_lines(states), remedy])
+    return "\n  ".join([head, *_format_lines(states), f"what to do: {remedy}"])

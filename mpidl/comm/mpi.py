@@ -207,6 +207,7 @@ adopted_polls: list[Callable[[], None]] = []  # of threads that `stop_in_finaliz
 after_finalize: list[Callable[[], None]] = []  # these make no MPI call
 _finalizes = True
 _initialized = False  # `initialize` was called
+_is_owner = False  # that call has started MPI
 _process = 0  # the id of the process that called it
 is_finalized = False  # the program has called MPI_Finalize; faster to read than to ask MPI
 finalizes_after_python = False  # set at exit, if MPI outlives the program's destructors
@@ -270,7 +271,7 @@ def initialize(limit: float = 0.0) -> Any:
     Raises:
         PlatformError: No MPI library can be loaded, or MPI was finalized already.
     """
-    global _initialized, _process
+    global _initialized, _is_owner, _process
     mpi = load()
     if mpi.Is_finalized():
         raise finalized_error()
@@ -280,6 +281,7 @@ def initialize(limit: float = 0.0) -> Any:
         with keeping_hangup_handler():
             init_thread(mpi, limit)
         atexit.register(_finalize_at_exit)
+        _is_owner = True
     elif not _initialized:
         atexit.register(_ExitHandler())  # whoever has initialized it finalizes it
     if not _initialized:
@@ -341,12 +343,17 @@ def stop_in_finalize(hook: Callable[[], None]) -> None:
     _thread_hooks.append(hook)
 
 
+def poll_adopted() -> None:
+    """Do the work of the threads that MPI_Finalize has stopped, if any, and pause briefly."""
+    for poll in adopted_polls:
+        poll()
+    time.sleep(0.001)
+
+
 def wait_in_hook(requests: list[MPITypes.Request]) -> None:
     """Complete requests. Within MPI_Finalize, also do the work of the stopped threads."""
     while adopted_polls and not load().Request.Testall(requests):
-        for poll in adopted_polls:
-            poll()
-        time.sleep(0.001)
+        poll_adopted()
     load().Request.Waitall(requests)
 
 
@@ -452,6 +459,13 @@ def is_finalized_by_mpi4py() -> bool:
     """Return whether mpi4py's options let it finalize MPI at exit."""
     options = sys.modules["mpi4py"].rc
     return bool(options.initialize if options.finalize is None else options.finalize)
+
+
+def waits_at_exit() -> bool:
+    """Return whether this process will wait in MPI_Finalize, so that its exit kills no rank."""
+    if not (_initialized and _finalizes) or is_finalized or load().COMM_WORLD.Get_size() == 1:
+        return False
+    return _is_owner or is_finalized_by_mpi4py()
 
 
 def _run_hooks(*, with_last: bool = True) -> None:

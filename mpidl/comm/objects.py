@@ -105,12 +105,20 @@ def join_arrays(comm: MPITypes.Intracomm, arrays: dict[str, NDArray[Any]]) -> No
 def _join(comm: MPITypes.Intracomm, local: NDArray[Any], sizes: list[int]) -> NDArray[Any]:
     """Concatenate the arrays of all ranks, of lengths `sizes`, with a single copy."""
     whole = np.empty(sum(sizes), local.dtype)
+    join_into(comm, local, sizes, whole)
+    return whole
+
+
+def join_into(
+    comm: MPITypes.Intracomm, local: np.ndarray, sizes: list[int], whole: np.ndarray
+) -> None:
+    """Fill `whole` with the 1-D arrays of all ranks, of lengths `sizes`. Collective."""
     raw, data = whole.view(np.uint8), np.ascontiguousarray(local).view(np.uint8)
     counts = [size * local.itemsize for size in sizes]
     with recorded(comm, "allgather"):
         if raw.size <= STEP:
             comm.Allgatherv(data, [raw, counts])
-            return whole
+            return
         ends = np.cumsum(counts).tolist()
         for root, (end, count) in enumerate(zip(ends, counts, strict=True)):
             part = raw[end - count : end]
@@ -118,7 +126,6 @@ def _join(comm: MPITypes.Intracomm, local: NDArray[Any], sizes: list[int]) -> ND
                 part[...] = data
             for start in range(0, count, STEP):
                 comm.Bcast(part[start : start + STEP], root=root)
-    return whole
 
 
 def smallest(comm: MPITypes.Intracomm, value: int) -> int:

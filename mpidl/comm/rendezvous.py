@@ -14,7 +14,7 @@ import numpy as np
 from mpidl.comm import mpi, objects
 from mpidl.comm.activity import meeting_of
 from mpidl.comm.hangs.stacks import ThreadStack, at_line
-from mpidl.comm.missing_ranks import DEADLOCK_REMEDY, NAMED, format_missing_ranks
+from mpidl.comm.missing_ranks import DEADLOCK_REMEDY, NAMED, explain_setup, format_missing_ranks
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, PATIENCE, ends_process, say_waiting
 from mpidl.errors import LOST, CollectiveError
 from mpidl.log import logger
@@ -75,7 +75,8 @@ class _Rendezvous:
             places = objects.allgather(self._comm, f"is in {_name_call()}{_at_this_line()}", str)
             lines = format_missing_ranks(dict(enumerate(places)))
             what = "\n  ".join(["the ranks disagree on the collective", *lines])
-            raise CollectiveError(what, remedy=DEADLOCK_REMEDY, agreed=True)
+            setup = explain_setup(objects.allgather(self._comm, _name_call(), str))
+            raise CollectiveError(what, remedy=setup or DEADLOCK_REMEDY, agreed=True)
 
     @property
     def report_delay(self) -> float:
@@ -139,10 +140,11 @@ def await_first_collective(
         limit = DEFAULT_LIMIT
     for waited in rendezvous.poll():
         if waited > limit and rendezvous.knows_best and not is_watched:
+            remedy = "call each collective on all ranks of its communicator"
             text = (
                 f"the first collective has waited for over {limit:g} s for "
                 f"{_name_ranks(comm, rendezvous.missing)}, which may have ended{_at_this_line()}\n"
-                "  what to do: call each collective on all ranks of its communicator"
+                f"  what to do: {explain_setup([_name_call()]) or remedy}"
             )
             if timeout:
                 logger.error(text, rank=rendezvous.rank)

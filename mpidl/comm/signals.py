@@ -7,6 +7,7 @@ terminates the process.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import os
 import signal
@@ -18,6 +19,9 @@ from types import FrameType
 from typing import Any, ClassVar
 
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
+# Each returns whether a loop of the program has been told to stop; see `has_stopped`.
+stop_checks: list[Callable[[], bool]] = []
+_held: list[int] = []  # the signals that `hold_warning` has caught, for the next run
 
 
 class StopRequest:
@@ -50,6 +54,8 @@ class StopRequest:
         """Catch SIGUSR1 and SIGTERM, and also Ctrl-C if it still has the default handler."""
         heeded = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         self._install(*SIGNALS, *[signal.SIGINT] * heeded)
+        while _held:
+            self._handle(_held.pop(), None)
 
     def install_if_default(self) -> None:
         """Catch those of `SIGNALS` that still have their default handler."""
@@ -76,6 +82,7 @@ class StopRequest:
     def _install(self, *numbers: signal.Signals) -> None:
         if threading.current_thread() is threading.main_thread():
             _watch_forks()
+            _ignore_warning_at_exit()
             self._previous_handlers = {
                 number: signal.signal(number, self._handle) for number in numbers
             }
@@ -94,6 +101,34 @@ class StopRequest:
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
         self._previous_handlers = {}
+
+
+def has_stopped() -> bool:
+    """Return whether a stop request has cut this rank's run or loop short."""
+    return StopRequest.ended_early or any(check() for check in stop_checks)
+
+
+def hold_warning() -> None:
+    """Keep SIGUSR1 from killing this rank between runs, and with it the ranks that still save."""
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+        _ignore_warning_at_exit()
+        signal.signal(signal.SIGUSR1, _hold)
+
+
+def _hold(number: int, frame: FrameType | None) -> None:
+    _held.append(number)
+
+
+@cache
+def _ignore_warning_at_exit() -> None:
+    """Python removes its handlers before mpi4py waits for the other ranks in MPI_Finalize."""
+
+    def ignore() -> None:
+        if getattr(signal.getsignal(signal.SIGUSR1), "__module__", None) == __name__:
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+
+    atexit.register(ignore)
 
 
 @contextmanager

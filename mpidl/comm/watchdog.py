@@ -24,7 +24,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mpidl.comm import losses, mpi, objects, phases
 from mpidl.comm.activity import (
@@ -48,13 +48,11 @@ from mpidl.comm.hangs.link import (
     GRANT,
     INQUIRY,
     PROGRESS,
-    REPLIES,
     REQUEST,
     WAITS,
     WatchdogLink,
     list_coordinators,
 )
-from mpidl.comm.hangs.waits import RankWaits
 from mpidl.comm.journal import reports
 from mpidl.comm.missing_ranks import (
     describe_activity,
@@ -68,7 +66,7 @@ from mpidl.comm.nodes.software import adopt_job_variables
 from mpidl.comm.protected import clone, is_protected, start_barrier
 from mpidl.comm.rendezvous import Purpose, await_first_collective
 from mpidl.environment import WATCHDOG
-from mpidl.errors import LOST
+from mpidl.errors import STOPPED
 from mpidl.log import logger
 
 if TYPE_CHECKING:
@@ -76,9 +74,7 @@ if TYPE_CHECKING:
 
 HEAD_START = 5.0  # the coordinator keeps a lease if its own timeout expires within these seconds
 LEFT = 5.0  # seconds between checks whether a collective waits for a rank that has ended
-PAUSE = 0.01  # seconds between two polls for a reply
 HELPER_POLL = 0.25  # seconds between two checks of a helper process
-LONGEST_GAP = 2.0  # seconds that count toward a timeout if this thread was not scheduled for longer
 MAX_WATCHDOGS = 8  # each keeps a thread and a communicator, and teams may change without end
 Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether it needs no timeout
 # Usually one. There are more if this rank's communicators overlap without containing each other.
@@ -152,6 +148,22 @@ def _add(new: Watchdog) -> None:
     mpi.cancel_hook(_adopt_threads)
     mpi.stop_in_finalize(_adopt_threads)
     new.start()
+    logger.share_warning = _share_warning
+
+
+def _share_warning(text: str) -> None:
+    """Pass a warning to the watchdog with the most ranks, or print it if there is none."""
+    able = [each for each in _watchdogs if each.may_talk and each._process == os.getpid()]
+    if able:
+        max(able, key=lambda thread: len(thread.world)).warnings.add(text)
+    else:
+        logger.warning(text)
+
+
+def flush_warnings() -> None:
+    """Print the queued warnings of a rank that is about to abort the job."""
+    for thread in _watchdogs:
+        thread.warnings.flush()
 
 
 def _adopt_threads() -> None:
@@ -172,6 +184,9 @@ def _leave() -> None:
     for thread in _watchdogs:
         thread._is_leaving = True
     try:
+        deadline = time.monotonic() + LEFT  # after the barrier, rank 0 grants no more warnings
+        while any(thread.warnings.pending for thread in _watchdogs) and time.monotonic() < deadline:
+            mpi.poll_adopted()
         barriers = [start_barrier(thread.comm) for thread in _watchdogs if thread.waits_at_exit]
         deadline = time.monotonic() + 4 * LEFT  # ranks that wait for this one report it earlier
         while not MPI.Request.Testall(barriers):
@@ -182,9 +197,7 @@ def _leave() -> None:
                 if has_pending_destructors():
                     wait_after_destructors(barriers)
                     break
-            for poll in mpi.adopted_polls:
-                poll()
-            time.sleep(0.001)
+            mpi.poll_adopted()
     except MPI.Exception as error:
         if not losses.is_loss(error):
             raise
@@ -306,20 +319,15 @@ class Watchdog(WatchdogLink):
 
     def __init__(self, comm: MPITypes.Intracomm) -> None:
         super().__init__(comm)
-        self._ranks = {world: rank for rank, world in enumerate(numbers_in_world(comm))}
-        self.world = set(self._ranks)
-        self._stopped = threading.Event()
         self._must_end = threading.Event()  # the thread, but not necessarily the checks
         self._next_check = 0.0  # without the thread
         self._finished = threading.Event()
         self._process = os.getpid()
         self._since: dict[bytes, tuple[int, float]] = {}  # group -> its collective, and since when
         self._ended: set[bytes] = set()  # groups whose missing ranks were ended
-        self._query = 0  # number of the latest query or request; replies repeat it
         MPI = mpi.load()
         # The programs of a coupled job may have different thread levels.
         self.may_talk = objects.smallest(comm, MPI.Query_thread()) >= MPI.THREAD_MULTIPLE
-        self._may_abort = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
         self._inquiry = WaitInquiry(MPI.COMM_WORLD.Get_rank(), self._clock, self._ask_all)
         self._ended_at = math.inf  # when this rank's program ended
         self._has_announced = False  # that its program has ended
@@ -327,7 +335,6 @@ class Watchdog(WatchdogLink):
         self._knows_of_end = False  # of any rank's program
         self._checked: dict[bytes, float] = {}  # group -> when it was checked for ended ranks
         self._suspects: dict[bytes, set[tuple[int, ...]]] = {}  # group -> result of that check
-        self._elapsed, self._last_reading = 0.0, time.monotonic()
         self._leases: dict[Topic, tuple[int, float]] = {}  # as coordinator: holder and expiry
         self._retry: dict[Topic, float] = {}  # earliest time of the next request after a denial
         self._progress = phases.progress()  # the count that was last sent to the coordinator
@@ -337,15 +344,8 @@ class Watchdog(WatchdogLink):
         """Return the timeout in seconds."""
         return math.inf if _limit is None else _limit()
 
-    def _clock(self) -> float:
-        """Return the seconds for which this thread has run, excluding long suspensions."""
-        before, self._last_reading = self._last_reading, time.monotonic()
-        self._elapsed += min(self._last_reading - before, LONGEST_GAP)
-        return self._elapsed
-
     @property
     def _reply_seconds(self) -> float:
-        """Idle time after which a rank that has not replied counts as unresponsive."""
         return max(2.0, 3 * _tick)
 
     def start(self) -> None:
@@ -408,6 +408,7 @@ class Watchdog(WatchdogLink):
             self._send_progress()
             self._answer()
             self._announce_end()
+            self.warnings.settle(self._claim_warnings, is_urgent=self._is_leaving)
         pending: list[CallId] = []
         timeouts: dict[CallId, float] = {}  # of the calls for which this watchdog is responsible
         for group in activities():
@@ -443,6 +444,7 @@ class Watchdog(WatchdogLink):
     def stop(self) -> None:
         self._stopped.set()
         self.end_thread()
+        self.warnings.flush()
         if self.may_talk and os.getpid() == self._process and not losses.reported():
             self._drain()
 
@@ -520,7 +522,7 @@ class Watchdog(WatchdogLink):
 
     # --- messages ---
     def _answer(self) -> None:
-        """Handle the messages of other watchdogs."""
+        self._grant_warnings()
         for _ in self._receive(PROGRESS, None):
             self._progress_heard = self._clock()
         for _ in self._receive(GONE, None):
@@ -543,50 +545,6 @@ class Watchdog(WatchdogLink):
             self._send((query, self._inquiry.reply()), source, WAITS)
         for _, (group_id, ranks) in self._receive(END, tuple[bytes, list[int]]):
             self._end_ranks(group_id, ranks)
-
-    def _collect(self, value: tuple[Any, ...], ranks: Sequence[int], tag: int) -> dict[int, Any]:
-        """Send a message to the watchdogs of `ranks`, and return their replies by rank.
-
-        Only polls that find no reply count toward the deadline, and each reply restarts it. No
-        reply is therefore missed because this thread is slow.
-        """
-        reply_tag, kind = REPLIES[tag]
-        self._query += 1
-        for rank in ranks:
-            self._send((self._query, *value), rank, tag)
-        replies: dict[int, Any] = {}
-        idle = 0.0
-        while len(replies) < len(ranks) and idle < self._reply_seconds:
-            if self._stopped.wait(PAUSE):
-                break
-            idle += PAUSE
-            self._clock()
-            self._answer()
-            for source, (query, reply) in self._receive(reply_tag, kind):
-                if query == self._query:  # a late reply to an earlier query is out of date
-                    replies[source], idle = reply, 0.0
-        return replies
-
-    def _peers(self, group: Activity) -> dict[int, int]:
-        """Return {rank in the watchdog's communicator: rank in the group} of the other ranks."""
-        ranks = ((self._ranks.get(world), rank) for rank, world in enumerate(group.world))
-        return {peer: rank for peer, rank in ranks if peer is not None and peer != self.rank}
-
-    def _ask(self, group: Activity, count: int) -> dict[int, RankActivity]:
-        """Query the group's other ranks; return {group rank: state} for those that reply.
-
-        Args:
-            count: Number of the stalled collective, or -1 if no collective has timed out.
-        """
-        peers = self._peers(group)
-        replies = self._collect((hash_key(group.key), count), list(peers), ASK)
-        return {peers[peer]: state for peer, state in replies.items()}
-
-    def _ask_all(self) -> dict[int, RankWaits]:
-        """Ask what the other ranks wait for; return the replies by the rank in the job."""
-        peers = {rank: world for world, rank in self._ranks.items() if rank != self.rank}
-        replies = self._collect((), list(peers), INQUIRY)
-        return {peers[rank]: reply for rank, reply in replies.items() if peers[rank] >= 0}
 
     # --- leases ---
     def _send_progress(self) -> None:
@@ -651,6 +609,15 @@ class Watchdog(WatchdogLink):
         self._end_job(text, [group.world[rank] for rank in missing or ()])
 
     def _end_job(self, report: str, missing: list[int]) -> None:
+        """Abort the job with a report, unless the cause is a stop on some of its ranks."""
+        self.warnings.flush()
+        if self.may_talk and (self._knows_of_end or not missing):
+            status = self._inquiry.choose_exit_status(mpi.load().COMM_WORLD.Get_size())
+            if status is None:
+                self._since.clear()  # the timeouts start again
+                return
+            if status == STOPPED:
+                self._abort(STOPPED)
         logger.error(report, rank=self.rank)
         _run_callbacks(report, missing)
         self._abort()
@@ -686,11 +653,3 @@ class Watchdog(WatchdogLink):
             losses.end_ranks(others)
         if len(others) < len(ranks):
             os.kill(os.getpid(), signal.SIGKILL)
-
-    def _abort(self) -> None:
-        with ends_process(ABORT_LIMIT):
-            losses.exit_if_ranks_lost(LOST)
-            # Open MPI's mpirun ends the other ranks after an exit. srun, for one, needs the abort.
-            if not self._may_abort and "OMPI_COMM_WORLD_SIZE" in os.environ:
-                os._exit(LOST)
-            self.comm.Abort(LOST)

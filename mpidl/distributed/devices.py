@@ -1,4 +1,4 @@
-"""PyTorch tensors on accelerators: their transport, and their copies in pinned host memory.
+"""PyTorch tensors on accelerators: their transport, and the arrays that results become.
 
 Collectives read and write such a tensor in the order of PyTorch's current stream. This module
 imports PyTorch only if it is given a tensor.
@@ -6,26 +6,19 @@ imports PyTorch only if it is given a tensor.
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import Any
 
 from mpidl.accelerator.array import TensorArray, tensor_module
 from mpidl.accelerator.cupy_view import has_cupy_view
 from mpidl.accelerator.gpus import describe_device
-from mpidl.accelerator.streams import TensorStream
 from mpidl.collectives import Group
+from mpidl.collectives.buffers import is_tensor as is_tensor
 from mpidl.collectives.device import warn_of_host_memory
 from mpidl.collectives.dispatch import goes_by_nccl
 from mpidl.log import logger
 
 _is_reported = False
-
-
-def is_tensor(value: Any) -> bool:
-    """Return whether `value` is a PyTorch tensor."""
-    torch = sys.modules.get("torch")
-    return torch is not None and isinstance(value, torch.Tensor)
 
 
 def is_on_accelerator(value: Any) -> bool:
@@ -61,39 +54,3 @@ def public_array(array: Any) -> Any:
     if type(array) is not TensorArray:
         return array
     return import_module("cupy").from_dlpack(array) if has_cupy_view(array.device) else array.get()
-
-
-class StagedTensor:
-    """A copy of an accelerator tensor in pinned host memory.
-
-    The constructor copies the tensor to the host, and `store` copies it back. Both block, and use
-    the stream that was current at construction. Any thread may call `store`.
-
-    Args:
-        tensor: Dense accelerator tensor.
-        load: Whether to copy the tensor's values to the host.
-
-    Attributes:
-        host: Contiguous host tensor with the same shape and dtype.
-    """
-
-    def __init__(self, tensor: Any, *, load: bool = True) -> None:
-        self._tensor = tensor.detach()
-        self._stream = TensorStream(tensor.device)
-        self.host = _pinned_like(tensor)
-        if load:
-            self._copy(self.host, self._tensor)
-
-    def store(self) -> None:
-        """Copy the host values back into the tensor."""
-        self._copy(self._tensor, self.host)
-
-    def _copy(self, target: Any, source: Any) -> None:
-        with sys.modules["torch"].inference_mode(), self._stream:
-            target.copy_(source, non_blocking=True)
-        self._stream.synchronize()
-
-
-def _pinned_like(tensor: Any) -> Any:
-    torch = sys.modules["torch"]
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)

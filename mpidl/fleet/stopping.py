@@ -16,7 +16,7 @@ from mpidl.comm import launcher, mpi, objects, watchdog
 from mpidl.comm.activity import Activity, meeting_of
 from mpidl.comm.context import Context, current, get_communicator
 from mpidl.comm.rendezvous import Purpose
-from mpidl.comm.signals import StopRequest
+from mpidl.comm.signals import StopRequest, stop_checks
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.patches.workers import shield_workers
@@ -34,6 +34,7 @@ class Stops:
     Attributes:
         agreed: Whether all ranks have learned of a stop request.
         is_announced: Whether the program on this rank has asked for that request, and got it.
+        has_exited: Whether `iterate_epochs` has raised SystemExit for that request.
         apart: Whether the ranks train asynchronously, in which case each rank stops on its own
             signal.
         carried: Whether stop requests are being all-reduced together with the gradients.
@@ -47,6 +48,7 @@ class Stops:
     def __init__(self) -> None:
         self.agreed = False
         self.is_announced = False
+        self.has_exited = False
         self.apart = False
         self.carried = False
         self.is_postponed = False
@@ -143,6 +145,7 @@ def _is_main_thread() -> bool:
 
 # Signal handlers are process-wide, so this object is too.
 stops = Stops()
+stop_checks.append(lambda: stops.is_announced or stops.has_exited)
 
 
 def should_stop(*, after: float | None = None, comm: MPITypes.Comm | Context | None = None) -> bool:

@@ -442,6 +442,8 @@ class ScriptObserver(phases.LoopListener):
         lowest = min((record.last.step for record in flights if not record.end), default=0)
         if self._has_another_task(flights):
             return
+        if any(record.end == "stopped" for record in flights) and not is_fatal:
+            return  # the others wait for a rank that has saved for the time limit
         if self._progress() != progress:
             with suppress(OSError):
                 (self.job / f"stall-{self.shown_step}-{is_fatal:d}").unlink()

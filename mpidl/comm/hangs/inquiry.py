@@ -10,17 +10,25 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from mpidl.comm.activity import hash_key
+from mpidl.comm.activity import CREATION, hash_key
 from mpidl.comm.hangs.deadlocks import Replies, find_awaited, find_deadlocked
 from mpidl.comm.hangs.stacks import at_line
 from mpidl.comm.hangs.waits import CallKind, RankWaits, describe_waits
-from mpidl.comm.missing_ranks import DEADLOCK_REMEDY, SILENT, format_missing_ranks
+from mpidl.comm.missing_ranks import (
+    DEADLOCK_REMEDY,
+    SILENT,
+    explain_setup,
+    format_missing_ranks,
+    format_rank_list,
+)
+from mpidl.errors import LOST, STOPPED
 from mpidl.log import logger
 
 # Seconds that a call must have waited
 FIRST_INQUIRY = 25.0  # for an inquiry, which is repeated whenever that time has doubled
 UNPROVEN = 33.0  # for a warning of a deadlock without proof
 SLOW_RANK = 300.0  # for a note that says where the late ranks are
+SAVING = 3600.0  # for the end of a partly stopped job that no batch script ends
 REPEAT = 1.0  # seconds between the inquiries that confirm a deadlock
 CallId = tuple[bytes, int]  # a group, and the sequence number of its call
 
@@ -48,6 +56,7 @@ class WaitInquiry:
         self._repeat_at = math.inf
         self._previous: Replies = {}
         self._reported: list[bytes] = []
+        self._stop_seen_at = math.inf
 
     def observe(self, pending: Iterable[CallId]) -> None:
         """Record which calls of this rank are pending now."""
@@ -97,6 +106,31 @@ class WaitInquiry:
         _, unchanged = self._inquire()
         return self._rank in find_deadlocked(unchanged, needs_proof=True)
 
+    def choose_exit_status(self, job_size: int) -> int | None:
+        """Return the status for a job in which a call cannot complete, or None to let it run.
+
+        After a stop on some ranks, the job must be requeued, but a rank may still be saving.
+        """
+        if not _find_stopped(self._inquire()[0]):
+            return LOST
+        replies, unchanged = self._inquire()
+        if not (stopped := _find_stopped(replies)):
+            return None
+        idle = {rank for rank, reply in unchanged.items() if reply.is_waiting and reply.has_ended}
+        idle -= {rank for rank in idle if replies[rank].running_threads}
+        idle.update(find_deadlocked(unchanged, needs_proof=True))
+        head = f"{format_rank_list(stopped)} stopped on request"
+        self._stop_seen_at = min(self._stop_seen_at, self._clock())
+        if len(idle) == job_size or self._clock() - self._stop_seen_at > SAVING:
+            others = sorted(replies.keys() - stopped)
+            ending = f"the job ends with status {STOPPED}; start it again to continue"
+            logger.notice(_format_report(head, others, replies, ending))
+            return STOPPED
+        if self._is_new("stopped", [], replies):
+            busy = format_rank_list([rank for rank in range(job_size) if rank not in idle])
+            logger.notice(f"{head}; the job continues, because {busy} may still be saving")
+        return None
+
     def run(self, timeout: float) -> str:
         """Make an inquiry. Return the report of a proven deadlock, and log any other finding.
 
@@ -106,7 +140,7 @@ class WaitInquiry:
         replies, unchanged = self._inquire()
         if ranks := find_deadlocked(_older_than(unchanged, FIRST_INQUIRY), needs_proof=True):
             head = "deadlock: these ranks wait for each other"
-            return _format_report(head, ranks, replies, f"what to do: {DEADLOCK_REMEDY}")
+            return _format_report(head, ranks, replies, _choose_remedy(ranks, replies))
         if ranks := find_deadlocked(_older_than(unchanged, UNPROVEN), needs_proof=False):
             self._warn_of_deadlock(ranks, replies)
             self._repeat_at = self._clock() + FIRST_INQUIRY  # the other threads may end
@@ -122,9 +156,9 @@ class WaitInquiry:
         for rank in reversed(ranks):
             if threads := replies[rank].running_threads:
                 reason = f"the thread {threads[0]!r} of rank {rank} may still make the missing call"
-        if self._is_new("deadlock", ranks, replies):
+        if not _find_stopped(replies) and self._is_new("deadlock", ranks, replies):
             head = f"probable deadlock: these ranks have waited for each other for {UNPROVEN:g} s"
-            remedy = f"the job continues, because {reason}\n  what to do: {DEADLOCK_REMEDY}"
+            remedy = f"the job continues, because {reason}\n  {_choose_remedy(ranks, replies)}"
             logger.warning(_format_report(head, ranks, replies, remedy))
 
     def _note_late_ranks(self, replies: Replies) -> None:
@@ -161,6 +195,25 @@ class WaitInquiry:
         return True
 
 
+def _choose_remedy(ranks: list[int], replies: Replies) -> str:
+    setup = explain_setup(
+        replies[rank].entry_point
+        for rank in ranks
+        if any(call.text == CREATION for call in replies[rank].pending)
+    )
+    return f"what to do: {setup or DEADLOCK_REMEDY}"
+
+
+def _find_stopped(replies: Replies) -> list[int]:
+    """Return the ranks that have exited for a stop request of which a waiting rank is unaware.
+
+    If all waiting ranks have seen the request too, their wait is a mistake of the program.
+    """
+    if all(reply.has_stopped for reply in replies.values() if reply.calls):
+        return []
+    return sorted(rank for rank, reply in replies.items() if reply.has_stopped and reply.has_ended)
+
+
 def _older_than(replies: Replies, seconds: float) -> Replies:
     return {
         rank: reply
@@ -191,6 +244,6 @@ def _describe_rank(reply: RankWaits | None, *, with_algorithm: bool = False) -> 
     if with_algorithm and call.algorithm:
         text += f", algorithm {call.algorithm!r}"
     if reply.entry_point and not text.startswith(reply.entry_point):
-        is_internal = call.kind is CallKind.MEETING or " " not in text
+        is_internal = call.kind is CallKind.MEETING or " " not in text or text == CREATION
         text = reply.entry_point if is_internal else f"{reply.entry_point}: {text}"
     return f"waits in {text}{at_line(reply.line)}"

@@ -9,7 +9,7 @@ import argparse
 from pathlib import Path
 
 import mpidl  # noqa: F401  (MPI before anything else)
-from mpidl.collectives import get_group
+from mpidl.collectives.group import get_complete_group
 from mpidl.comm.context import init
 from mpidl.observe.plot import plot_collectives
 from mpidl.observe.table import markdown_table
@@ -24,7 +24,7 @@ def main() -> None:
     parser.add_argument("--plot", type=Path)
     args = parser.parse_args()
     context = init()
-    group = get_group(context.comm)
+    group = get_complete_group(context.comm)
     import gloo
 
     gloo.connect(group)

@@ -11,7 +11,7 @@ import argparse
 from collections.abc import Callable
 from functools import partial
 
-from mpidl.collectives import get_group
+from mpidl.collectives.group import get_complete_group
 from mpidl.comm.context import init
 from mpidl.observe.table import markdown_table
 from mpidl.performance.measure import time_interleaved
@@ -33,7 +33,7 @@ def horovod_steps() -> Steps:
     import mpidl.torch as hvd
 
     hvd.init()
-    gloo.connect(get_group(init().comm))
+    gloo.connect(get_complete_group(init().comm))
     x = torch.randn(BATCH, WIDTH)
 
     def build() -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -88,7 +88,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("api", choices=apis)
     steps = apis[parser.parse_args().api]()
-    times = time_interleaved(steps, get_group(init().comm), seconds=SECONDS)
+    times = time_interleaved(steps, get_complete_group(init().comm), seconds=SECONDS)
     limit = times[next(iter(steps))]
     rows = [
         {"loop": name, "step, ms": 1e3 * seconds, "efficiency": f"{limit / seconds:.2f}"}

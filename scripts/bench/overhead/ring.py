@@ -14,7 +14,8 @@ import numpy as np
 from turns import Contender, compare
 
 import mpidl
-from mpidl.collectives import Group, all_reduce, get_group
+from mpidl.collectives import Group, all_reduce
+from mpidl.collectives.group import get_complete_group
 from mpidl.comm import journal
 from mpidl.observe.table import markdown_table
 
@@ -32,7 +33,7 @@ def time_calls(
 
 
 def measure(nbytes: int) -> dict[str, object]:
-    group = get_group(mpidl.init().comm)
+    group = get_complete_group(mpidl.init().comm)
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD

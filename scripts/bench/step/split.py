@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.collectives import get_group
+from mpidl.collectives.group import get_complete_group
 from mpidl.comm.context import Context, init
 from mpidl.models import MODELS, build_layers
 from mpidl.nn import CrossEntropy, Model
@@ -148,7 +148,7 @@ def main() -> None:
     parser.add_argument("--model", choices=list(CASES), action="append")
     args = parser.parse_args()
     context = init()
-    machine = measure_machine(get_group(context.comm))
+    machine = measure_machine(get_complete_group(context.comm))
     if context.is_root:
         print(machine)
     for name in args.model or CASES:

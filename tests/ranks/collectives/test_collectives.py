@@ -12,7 +12,7 @@ from mpidl import collectives
 from mpidl.backend.kernels import load_library
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.algorithms import ALL_REDUCE
-from mpidl.collectives.group import get_group
+from mpidl.collectives.group import get_complete_group
 from mpidl.collectives.schedule import block_range
 from mpidl.errors import CollectiveError
 
@@ -195,8 +195,8 @@ def test_send_and_receive(context: Any) -> None:
 
 @pytest.mark.ranks(1, 2)
 def test_wrong_buffers_are_refused(context: Any) -> None:
-    with pytest.raises(CollectiveError, match="contiguous"):
-        all_reduce(np.zeros((4, 4))[:, 0], comm=context.comm)
+    with pytest.raises(CollectiveError, match="read-only"):
+        all_reduce(np.broadcast_to(0.0, 4), comm=context.comm)
     with pytest.raises(CollectiveError, match="cannot send"):
         all_reduce(np.zeros(4, "datetime64[s]"), comm=context.comm)
     with pytest.raises(CollectiveError, match="unknown"):
@@ -287,7 +287,7 @@ def test_an_integer_mean_rejects_negative_overflow(context: Any) -> None:
 def test_a_message_in_memory_that_all_map_is_reduced_where_it_lies(
     context: Any, dtype: Any
 ) -> None:
-    group, length = get_group(context.comm), 100_003
+    group, length = get_complete_group(context.comm), 100_003
     if group.fast is None:
         pytest.skip("needs ranks of one node")
     shared = group.fast.share(length, np.dtype(dtype))

@@ -285,4 +285,4 @@ def test_send_takes_its_deprecated_keyword() -> None:
 def test_a_gather_of_different_lengths(gather):
     with pytest.raises(CollectiveError, match=r"7 from each.*4 from each") as caught:
         gather(np.zeros(4 if dist.rank() else 7))
-    assert "all_gather_object" in caught.value.remedy
+    assert "all_gather_rows" in caught.value.remedy

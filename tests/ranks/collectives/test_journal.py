@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.collectives import all_reduce, broadcast, get_group
+from mpidl.collectives import all_reduce, broadcast
+from mpidl.collectives.group import get_complete_group
 from mpidl.fault import flight
 from mpidl.fault.recorder import Recorder
 
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.mpi
 @pytest.mark.ranks(2, 3)
 def test_each_collective_has_its_algorithm_and_rounds(context: Any, tmp_path: Path) -> None:
     """Also those that take the short way into shared memory."""
-    group = get_group(context.comm)
+    group = get_complete_group(context.comm)
     recorder = Recorder(tmp_path, context.rank, context.size)
     x = np.ones(1000, np.float32)
     all_reduce(x, comm=group, name="gradients")

@@ -9,6 +9,7 @@ import pytest
 
 from mpidl.comm import mpi, phases, watchdog
 from mpidl.comm.activity import Activity, CollectiveCall
+from mpidl.comm.hangs import link
 
 CALL = CollectiveCall("all_reduce")
 
@@ -57,7 +58,7 @@ def test_a_slow_watchdog_misses_no_reply(watched, monkeypatch):
     """An hour passes between any two readings of the clock, and the reply takes several polls."""
     thread, activity = watched
     hours, polls, answer = itertools.count(10**9, 3600), itertools.count(), thread._answer
-    monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: next(hours)))
+    monkeypatch.setattr(link, "time", SimpleNamespace(monotonic=lambda: next(hours)))
     monkeypatch.setattr(thread, "_answer", lambda: next(polls) > 3 and answer())
     thread.limit = lambda: 60.0
     assert not any(thread._stalled(activity, 1, CALL) for _ in range(5))
