@@ -21,6 +21,7 @@ RANK_VARIABLES = (
     "FLUX_TASK_RANK",
     "JSM_NAMESPACE_RANK",
 )
+# In order of precedence: if mpirun runs inside an srun task, mpirun's size is the right one.
 SIZE_VARIABLES = (
     "OMPI_COMM_WORLD_SIZE",
     "PMI_SIZE",

@@ -68,6 +68,7 @@ def check_gradients(
     else:
         layers = [layers] if isinstance(layers, Layer) else layers
         model = Model(layers, shape, ops or NumpyOps(), dtype=np.float64, input_gradient=True)
+        model.runtime._disable_checks()
         slopes = _Check(model, x, rng).slopes(step)
     for name, slope, numeric in slopes:
         if not abs(numeric - slope) <= atol + rtol * max(abs(numeric), abs(slope)):

@@ -22,8 +22,14 @@ from mpidl.files.outages import retrying
 from mpidl.files.paths import expand_path
 from mpidl.inference.loaded import Replicated, open_run
 from mpidl.inference.trained_model import TrainedModel
+from mpidl.log import logger
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
 from mpidl.modeling.handbuilt.normalization import Normalization
+from mpidl.modeling.replicas import (
+    average_local_statistics,
+    checksum_parameters,
+    describe_differences,
+)
 from mpidl.nn import Layer, Loss, Model
 from mpidl.storage import current_operation
 
@@ -46,8 +52,9 @@ def save_model(
         model: The model, with its layers, dtype, parameters and running statistics.
         normalization: The fields that the model was trained on (default: "x" and "y", unscaled).
         loss: The loss for `mpidl evaluate`. `CrossEntropy` makes the model a classifier.
-        comm: All ranks of this communicator call the function, and its rank 0 writes. Without it,
-            each process that calls the function writes its own model, one after another.
+        comm: All ranks of this communicator call the function, and its rank 0 writes, with a
+            warning if their models differ. Without it, each process that calls the function writes
+            its own model, one after another.
 
     Returns:
         The path of the file.
@@ -74,8 +81,21 @@ def save_model(
             _write(file, describer, single_rank())
     else:
         with using_ranks(comm) as context:
+            average_local_statistics(model, context)
             context.on_root(partial(_write, file, describer, context.alone()), f"saving {file}")
+            _warn_if_replicas_differ(file, model, context)
     return file
+
+
+def _warn_if_replicas_differ(file: Path, model: Model, context: Context) -> None:
+    if context.size == 1:
+        return
+    if (text := describe_differences(checksum_parameters(model), context)) and context.is_root:
+        logger.warning(
+            f"the replicas differ, and {file} has only rank 0's: {text}\n  what to do: build the "
+            "model with comm=, give all ranks the same initial weights, and sum the gradients in "
+            "each step; to save independent models, give each its own file and omit comm"
+        )
 
 
 def _write(file: Path, describer: ModelDescriber, context: Context) -> None:

@@ -187,9 +187,12 @@ class Group(Activity):
             return
         with self.during(CREATION), meeting_of(comm, CREATION).during(CREATION):
             watchdog.watch_group(cast("MPITypes.Intracomm", comm))
-            check_may_send()
-            self._use_clone(clone(comm))
-            self._connect()
+            self._connect(comm)
+
+    def _connect(self, comm: MPITypes.Comm) -> None:
+        check_may_send()
+        self._use_clone(clone(comm))
+        self._survey_ranks()
 
     def _use_clone(self, comm: MPITypes.Comm) -> None:
         MPI = mpi.load()
@@ -202,10 +205,10 @@ class Group(Activity):
         """Finish the set-up that a reservation has left to the first collective."""
         if self._is_incomplete:
             with self.during(CREATION):
-                self._connect()
+                self._survey_ranks()
             self._is_incomplete = False
 
-    def _connect(self) -> None:
+    def _survey_ranks(self) -> None:
         MPI = mpi.load()
         self._adopt_root_settings()
         self.node_comm = self.comm.Split_type(MPI.COMM_TYPE_SHARED, self.rank)

@@ -13,7 +13,6 @@ from mpidl.environment import SIZE_VARIABLES as SIZE_VARIABLES
 from mpidl.environment import job_id as job_id
 from mpidl.errors import PlatformError
 
-# In order of precedence: if mpirun runs inside an srun task, mpirun's size is the right one.
 # With PMIx, PALS exports only the number of ranks on the node, which is a lower bound.
 COUNT_VARIABLES = (*SIZE_VARIABLES, "PALS_LOCAL_SIZE")
 # Launchers of batch systems, which may not support the MPI library's PMI protocol

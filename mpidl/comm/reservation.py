@@ -43,6 +43,7 @@ class Reservation:
     def take(self) -> None:
         """Leave the communicator to the caller."""
         self.is_taken = True
+        self.placeholder.key = ()  # the group continues under its key
         self.placeholder.forget()
 
     def free(self) -> None:

@@ -28,7 +28,8 @@ from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.modeling.build import build_strategy, localize_batch_norm
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
-from mpidl.nn import WholeStorage
+from mpidl.modeling.replicas import checksum_parameters
+from mpidl.nn import Model, WholeStorage
 from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.dynamic_parameters import DynamicParameters
@@ -40,6 +41,16 @@ def _check_clip_norm(clip_norm: float) -> None:
     if not clip_norm >= 0:
         what = f"clip_norm must be at least 0, got {clip_norm}"
         raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
+
+
+def _initialize(model: Model, seed: int) -> dict[str, int] | None:
+    """Initialize a model if its values are zero. If that has happened, return their checksums."""
+    parameters = model.parameters
+    was_blank = parameters.untouched and not model.ops.xp.any(parameters.values)
+    parameters.initialize_if_untouched(seed)
+    if was_blank and model.ops.xp.any(parameters.values):
+        return checksum_parameters(model)
+    return None
 
 
 @dataclass
@@ -77,6 +88,7 @@ class LoopNetwork:
 
     Attributes:
         step: The step that seeds the next pass.
+        automatic_start: The checksums of the initial weights, unless the program has set them.
         position: The position of the loop over `iterate_epochs` that it belongs to, if any.
     """
 
@@ -118,7 +130,7 @@ class LoopNetwork:
         self._describer = describer
         self.position: LoopPosition | None = None
         self._served_steps = 0
-        model.parameters.initialize_if_untouched(seed)
+        self.automatic_start = _initialize(model, seed)
         values = model.parameters.values.copy()  # the strategy may move the parameters
         self._resources = RunResources()
         self.strategy = self._build_strategy(run)
@@ -180,8 +192,7 @@ class LoopNetwork:
         self.free()
 
     def free(self) -> None:
-        self.model.runtime.reduce = None
-        self.model.runtime._unset_key()
+        self.model.runtime._leave_loop(self.model)
         self._resources.free()
 
     def require_open(self) -> None:

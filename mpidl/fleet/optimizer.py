@@ -189,6 +189,8 @@ class DistributedOptimizer:
         self._loop_network.passes.samples = own
         divisor = own if self.strategy.averages_locally else own * self.context.size
         self.model.runtime.sample_weight = 1 / max(divisor, 1)
+        if not self.strategy.averages_locally:
+            self.model.runtime._local_samples = max(own, 1)
         return divisor
 
     def on_gradients_ready(self, start: int, stop: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -165,6 +166,29 @@ class ValueCodec:
         if value[KIND] == "state":
             return ReusableState(value["shared"], value["own"])
         return self._ops.to_device(value["array"]).reshape(value["array"].shape)
+
+
+def replace_values(values: Values, saved: Values) -> list[str]:
+    """Update `values`. Return the names whose old array, list or dict the program still has."""
+    shared = [name for name in saved if name in values and _is_held_elsewhere(values, name)]
+    values.update(saved)
+    return shared
+
+
+def _is_held_elsewhere(container: Any, key: object, depth: int = 4) -> bool:
+    """Return whether an item, or one within it, is mutable and has a second reference."""
+    probe: list[object] = [[]]  # the count of a single reference depends on the Python version
+    is_shared = sys.getrefcount(container[key]) > sys.getrefcount(probe[0])
+    value = container[key]
+    if is_shared and (isinstance(value, np.ndarray | list | dict) or is_device(value)):
+        return True
+    if isinstance(value, np.ndarray):  # it may be a view of the program's array
+        is_view = isinstance(value.base, np.ndarray)
+        return is_view and sys.getrefcount(value.base) > sys.getrefcount(probe[0])
+    if not depth or not isinstance(value, list | tuple | dict):
+        return False
+    keys = value if isinstance(value, dict) else range(len(value))
+    return any(_is_held_elsewhere(value, inner, depth - 1) for inner in keys)
 
 
 def _map_items(convert: Callable[[object], object], value: object) -> object:

@@ -6,6 +6,7 @@ replaced only with a proof: they are a view of an uninitialized model, or they c
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -14,8 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.accelerator.process import this_process
 from mpidl.backend import Array
+from mpidl.errors import ShapeError
 from mpidl.log import logger
 
 if TYPE_CHECKING:
@@ -141,7 +142,8 @@ class Assignments:
             "the model may not learn, because these weights are zero and were never set",
             self._find_forgotten(parameters),
             "call model.parameters.initialize_remaining(0) before you create the optimizer; it "
-            "keeps the weights that you have set",
+            "keeps the weights that you have set. If another rank has them, call "
+            "mpidl.distributed.init() and mpidl.distributed.broadcast_parameters(model) instead",
         )
         _warn(
             "these weights cannot learn from the zeros that the program has assigned",
@@ -198,6 +200,26 @@ class Assignments:
                 yield from sources
 
 
+class AssignedShapeError(ShapeError, ValueError):
+    """Values do not fit a parameter. Programs may catch it as NumPy's ValueError."""
+
+
+def check_assigned_shape(name: str, expected: tuple[int, ...], given: tuple[int, ...]) -> None:
+    """Reject values that do not fit a parameter, and warn if a vector would fill a matrix."""
+    what = f"{name} has the shape {expected}, but the assigned values have {given}"
+    remedy = "check the parameter's name, or reshape the values"
+    padded = (1,) * len(given) + expected
+    if any(size not in (1, full) for size, full in zip(given[::-1], padded[::-1], strict=False)):
+        if given == expected[::-1]:
+            remedy = "pass values.T: mpidl stores a matrix as (inputs, outputs), unlike PyTorch"
+        raise AssignedShapeError(what, remedy=remedy)
+    if 1 < math.prod(given) < math.prod(expected):
+        logger.shared_warning(
+            f"{what}, and are repeated to fill it\n  what to do: check the parameter's name; if "
+            f"you intend this, pass numpy.broadcast_to(values, {expected})"
+        )
+
+
 def _layer(name: str) -> str:
     return name.rpartition(".")[0]
 
@@ -242,8 +264,8 @@ def _find_owner(view: Array) -> FlatParameters | None:
 
 
 def _warn(problem: str, names: Sequence[str], remedy: str) -> None:
-    if names and not this_process.find_rank():
+    if names:
         listed = ", ".join(names[:LISTED_NAMES])
         if len(names) > LISTED_NAMES:
             listed += f" and {len(names) - LISTED_NAMES} more"
-        logger.warning(f"{problem}: {listed}\n  what to do: {remedy}")
+        logger.shared_warning(f"{problem}: {listed}\n  what to do: {remedy}")

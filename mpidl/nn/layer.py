@@ -123,6 +123,7 @@ class Layer(ABC):
     is_frozen = False
     defers_gradients = False
     reports_gradients = False
+    _has_auxiliary_loss = False
     # several ranks
     needs_collective = False
     always_collective = False

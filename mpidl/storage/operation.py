@@ -103,6 +103,8 @@ class Access:
                 remedy="copy the dataset to a folder that the policy names",
             )
         resolved = Path(folder).resolve()
+        if resolved in current_operation().stored_copies:
+            return
         places = resolved, *resolved.parents
         owners = places if resolved.is_file() else (resolved,)
         if self._readable.isdisjoint(places) and self._granted.isdisjoint(owners):
@@ -191,6 +193,8 @@ class Operation:
         self._security: SecurityConfig | None = security or (outer._security if outer else None)
         self._mark: int = outer._mark if outer else mark_inputs()
         self._notes: set[str] = outer._notes if outer else set()
+        # The datasets into which this operation has copied the samples of granted files
+        self.stored_copies: set[Path] = outer.stored_copies if outer else set()
         self.seal_for: tuple[str, ...] = tuple(seal_for or (security.seal_for if security else ()))
         self.plaintext: bool = plaintext or bool(security and security.plaintext)
         self.managed: bool = managed or bool(outer and outer.managed)

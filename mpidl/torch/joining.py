@@ -33,6 +33,7 @@ class Members:
     """A registry of the gradient all-reduces (`JoinableExchange`) that support `join`."""
 
     def __init__(self) -> None:
+        self._world: object = None
         self._numbers = itertools.count()
         self._exchanges: weakref.WeakValueDictionary[int, JoinableExchange] = (
             weakref.WeakValueDictionary()
@@ -42,6 +43,9 @@ class Members:
 
     def add(self, exchange: JoinableExchange) -> int:
         """Register a `JoinableExchange` and return its id, which is the same on all ranks."""
+        if self._world is not world():  # in earlier worlds, the ranks may have counted differently
+            self._world = world()
+            self._numbers = itertools.count()
         number = next(self._numbers)
         self._exchanges[number] = exchange
         return number

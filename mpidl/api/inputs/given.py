@@ -32,6 +32,7 @@ from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.modeling.datasets import DatasetObject
+from mpidl.storage import current_operation
 
 SHARE = 0.2  # default fraction of the samples that is held out for validation
 
@@ -75,6 +76,11 @@ def place(
         return folders
     assert given is not None
     stored = store_samples(given, wish, storage, context)
+    if isinstance(request.x, str | Path):  # the policy has allowed reading these samples
+        for folder in filter(None, (stored.train, stored.validation, stored.test)):
+            # The last parts stay unresolved, so that a link to another dataset gains nothing.
+            copy = storage.folder.resolve() / folder.relative_to(storage.folder)
+            current_operation().stored_copies.add(copy)
     stored = _keep_source(request.x, stored, wish, context)
     if is_default_split(request.test) and is_default_split(request.validation):
         # The folder stays named "test": runs of earlier releases resume on the same stored samples.

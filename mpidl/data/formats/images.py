@@ -18,6 +18,7 @@ from mpidl.data.formats.recipes import reject_recipe_format
 from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.records.record import record_kind
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.manifest import suggest_splits
 from mpidl.data.sources.image_decoding import (
     IMAGE_SUFFIXES,
     ImageOptions,
@@ -122,6 +123,8 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
         files = [(path, 0) for path in find_images(folder, left_out)]
     if not files:
         reject_recipe_format(folder)
+        if remedy := suggest_splits(folder):
+            raise DataError("expected one dataset, but got its splits", file=folder, remedy=remedy)
         raise DataError(
             "holds no class folders with images",
             file=folder,

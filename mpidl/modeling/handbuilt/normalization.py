@@ -167,7 +167,7 @@ def _with_logs(spec: InputSpec, dataset: Reader | Path | str, log: object) -> In
 
 
 def _mask_targets(task: Task, loss: Loss | None) -> None:
-    """Make the loss skip missing targets, or warn on rank 0 if there is no loss."""
+    """Make the loss skip missing targets, or warn if there is no loss."""
     if loss is not None and not isinstance(loss, Loss):
         what = f"loss must be a loss object, got {loss!r}"
         raise ConfigError(
@@ -176,9 +176,9 @@ def _mask_targets(task: Task, loss: Loss | None) -> None:
     masked = [field for field in task.spec.target.fields if field.present < 1]
     if masked and loss is not None:
         task.loss_of_sample(loss)
-    elif masked and not this_process.find_rank():
+    elif masked:
         parts = (f"{100 * (1 - field.present):.3g} % of {field.name!r}" for field in masked)
-        logger.warning(
+        logger.shared_warning(
             f"targets are missing ({', '.join(parts)}), and make a loss NaN unless it masks them\n"
             "  what to do: pass the loss, as in Normalization.from_dataset(model, data, loss=loss)"
         )

@@ -25,7 +25,8 @@ class Activation(ShapePreserving):
     """An elementwise activation function, y = act(x).
 
     Args:
-        name: A key of `mpidl.backend.contract.basic.ACTIVATIONS`.
+        name: "relu", "gelu", "gelu_tanh", "silu", "tanh", "sigmoid", "hard_sigmoid" or
+            "hard_swish".
 
     Attributes:
         feeds_dense: Whether a `Dense` layer is the only consumer of the output.

@@ -25,9 +25,9 @@ class Dense(Layer):
     Args:
         units: Number of outputs.
         relu: Short for activation="relu".
-        activation: Activation function, a key of `mpidl.backend.contract.basic.ACTIVATIONS`.
+        activation: The name of an `Activation`, such as "gelu", "silu" or "tanh".
         bias: Whether to add a bias.
-        init: Weight initializer, a key of `mpidl.nn.specs.INITIALIZERS`. Defaults to he_normal with
+        init: Weight initializer, as listed under `ParameterSpec`. Defaults to he_normal with
             a ReLU, otherwise lecun_normal.
         tied: An earlier embedding whose transposed weight this layer shares (weight tying, Press
             and Wolf, 2017).

@@ -59,6 +59,7 @@ class MixtureOfExperts(ShapePreserving):
     """
 
     kind = "mixture_of_experts"
+    _has_auxiliary_loss = True
     average: Callable[[Array], None] | None = None
 
     def __init__(
@@ -214,7 +215,7 @@ class MixtureOfExperts(ShapePreserving):
         for index in range(self.k):
             dshares[tokens, routes.choice[:, index]] += dpicked[index]
         # Load-balancing loss: experts * sum(fraction of tokens * mean router probability).
-        weight = self.balance * self.runtime.sample_weight * samples
+        weight = self.balance * self.runtime.sample_weight * samples if self.balance else 0.0
         dshares += (weight * self.experts / count * routes.busy).astype(rows.dtype)
         dlogits = xp.empty_like(dshares)
         self.ops.softmax_backward(dshares, routes.shares, dlogits, log=False)

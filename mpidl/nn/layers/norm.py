@@ -24,8 +24,9 @@ class BatchNorm(ShapePreserving):
         momentum: Weight of the latest batch in the running mean and (unbiased) variance.
         eps: Added to the variance.
         synchronized: Compute statistics over the batches of all ranks, with one small all-reduce in
-            each forward and backward pass. Otherwise statistics are per rank, and the running
-            statistics are averaged over ranks before use.
+            each forward and backward pass. A plain loop needs `Model(comm=)` for this. If False,
+            statistics are per rank, and the running statistics are averaged over ranks before
+            they are saved.
 
     Attributes:
         adds: A fused residual connection, as (residual array, whether a ReLU follows the sum).
@@ -112,6 +113,8 @@ class BatchNorm(ShapePreserving):
             needed, dx = self.needs_input_gradient, dy
             if needed and norm.addend is not None:
                 dx = self.workspace.passing("dx", flat.shape, x.dtype)
+            if norm.reduce is not None and self.runtime._local_samples != 1:
+                norm.reduce = self.runtime._reduce_gradients
             self.ops.batch_norm_backward(norm, dy, flat, y, gradients, to_input=needed, dx=dx)
             return dx.reshape(x.shape) if needed else None
 

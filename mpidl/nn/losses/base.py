@@ -16,6 +16,7 @@ from mpidl.backend.array import as_number
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn.arguments import has_real_dtype, move_to_backend
+from mpidl.nn.divisors import open_records, record_scale
 from mpidl.nn.layer import Runtime, require_opt_in
 from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section
@@ -215,6 +216,8 @@ class Loss(ABC):
         self, outputs: Array, targets: Array, global_count: int
     ) -> LossResult:
         scale = self.gradient_scale / max(as_number(global_count), 1)
+        if open_records:
+            record_scale(scale)
         if self.ops.name != "cupy":
             return self.compute(outputs, targets, scale)
         self.ops._check_indices()  # of earlier steps, for a loop that never reads a loss

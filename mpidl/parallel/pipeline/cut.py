@@ -117,6 +117,7 @@ def measure_layers(layers: Sequence[Layer], shape: Shape, ops: Ops) -> list[floa
     for index in range(len(layers)):
         copies = copy.deepcopy(list(layers))
         model = Model(copies, shape, ops, part=[range(index, index + 1)])
+        model.runtime._disable_checks()
         model.parameters.initialize(0)
         size = (SAMPLES, *model.input_shape)
         x = ops.xp.zeros(size, np.int64 if model.takes_ids else np.float32)

@@ -16,6 +16,7 @@ from torch.optim.optimizer import (
 
 from mpidl import distributed as dist
 from mpidl.config import SyncConfig
+from mpidl.distributed.groups import world
 from mpidl.log import logger
 from mpidl.nn.torch.batch_norm import batch_norms
 from mpidl.patches.private import tensor_hooks, tensor_version
@@ -40,11 +41,13 @@ class ReplicaExchange(BackwardExchange):
 
     Attributes:
         synchronized: Whether batch norm uses the statistics of all ranks.
+        world: The world group in which it was created.
     """
 
     synchronized = True
 
     def __init__(self, module: Any, settings: SyncConfig) -> None:
+        self.world = world()
         super().__init__(module, settings, None)
         self._differing: set[str] = set()
         # The `id`s of the optimizers that have stepped since the last backward pass, if any ran.
@@ -55,7 +58,9 @@ class ReplicaExchange(BackwardExchange):
         if self.context.size == 1:
             return
         module = self.tracked.module
-        index = list(_replicas).index(id(module))
+        # Before a `shutdown`, the ranks may have trained different numbers of modules.
+        current = [key for key, other in _replicas.items() if other.world is self.world]
+        index = current.index(id(module))
         path = f"module{index + 1}" if index else ""
         synchronize_module(module, path, synchronized=self.synchronized)
         if not self.synchronized:  # these buffers are meant to differ
@@ -172,6 +177,9 @@ def replicate(
 ) -> ReplicaExchange:
     """Start synchronizing a module, or reuse its existing `ReplicaExchange`. Collective."""
     exchange = _replicas.get(id(module))
+    if exchange is not None and exchange.world is not world():
+        del _replicas[id(module)]
+        exchange = None
     if exchange is None or exchange.settings != settings:
         exchange = _replicas[id(module)] = ReplicaExchange(module, settings)
     exchange.synchronized = synchronized

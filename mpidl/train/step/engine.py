@@ -118,6 +118,7 @@ class TrainingStep:
         self.scaler = LossScaler(model.parameters, dynamic=options.scale_loss)
         self.scaler.always_checks = options.skip_nonfinite
         self.shared = SharedState(model, context, options.seed, strategy, passes_match=True)
+        model.runtime._disable_checks()
         self.dynamic = DynamicParameters(strategy, optimizer, private=options.private is not None)
         self.through = options.through or model
         strategy.optimizer = optimizer

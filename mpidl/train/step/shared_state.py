@@ -8,30 +8,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
-from mpidl.collectives import Group, all_reduce
+from mpidl.collectives import Group
 from mpidl.collectives.group import share_within_run
-from mpidl.collectives.norm_order import NormOrder
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.modeling.python_state import SECTION, PythonReplicas, average_statistics
+from mpidl.modeling.replicas import connect_runtime
 from mpidl.nn import Model
 from mpidl.optim import RunState
 from mpidl.sync import AnyStrategy, AsynchronousStrategy
 
 STATISTICS = "statistics"
 RANGES = "ranges"  # of the statistics that are saved, if they include frozen parameters
-
-
-class _StatisticsSum:
-    """Sums batch statistics over a group. For `place`, see `NormReduction`."""
-
-    def __init__(self, group: Group, *, passes_match: bool) -> None:
-        self.order = NormOrder(group, passes_match=passes_match)
-        self._group = group
-        self.place = None if group.mixed else (group.rank, group.size)
-
-    def __call__(self, sums: Array) -> None:
-        all_reduce(sums, comm=self._group, name="batch statistics")
 
 
 class SharedState:
@@ -61,7 +49,6 @@ class SharedState:
         self.model = model
         self.context = context
         model.runtime.key = seed, 0, 0
-        model.runtime._has_replicas = context.size > 1
         several = context.size > 1 and (model.parameters.state.size > 0 or model.needs_collective)
         self.group = (
             free_with_run(share_within_run(Group(context.comm, name="statistics")))
@@ -72,7 +59,7 @@ class SharedState:
         self.python = PythonReplicas(model, context, self.group)
         if self.group is not None and model.needs_collective:
             self.group.is_in_step = True
-            model.runtime.reduce = _StatisticsSum(self.group, passes_match=passes_match)
+        connect_runtime(model, context.size, self.group, passes_match=passes_match)
 
     @property
     def replicas_differ(self) -> bool:

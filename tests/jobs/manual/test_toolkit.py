@@ -14,7 +14,7 @@ import pytest
 
 from tests.jobs.manual.pages import checks, find_block, shows
 from tests.paths import ROOT
-from tests.support.cluster.slurm import local_slurm, pass_time_limit
+from tests.support.cluster.slurm import local_slurm, pass_time_limit, reach_time_limit
 from tests.support.data.simulations import read_dataset
 
 PAGE = "docs/guide/mpi4py.md"
@@ -171,3 +171,42 @@ def test_the_programs_pass_a_type_checker(checker, tmp_path):
     # mypy uses the strict settings and the cache of the project.
     folder = ROOT if checker == "mypy" else tmp_path
     subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
+
+
+# The second member trains for longer. In two jobs, it pauses until SLURM announces the time limit.
+UNEQUAL = """
+import os, pathlib, signal, time
+
+class Pause:
+    def on_epoch_end(self, run):
+        if member and os.getenv("SLURM_JOB_ID") and int(os.getenv("SLURM_RESTART_COUNT", 0)) < 2:
+            while not signal.getsignal(signal.SIGUSR1).__self__.stop_requested:
+                if os.path.exists("finished-0"):
+                    os.rename("finished-0", "paused")
+                time.sleep(0.1)
+
+run = mpidl.fit("""
+
+
+@pytest.mark.slow
+@pytest.mark.slurm
+@pytest.mark.timeout(900)
+def test_an_unequal_ensemble_crosses_two_time_limits(terminal, slurm_conf):
+    copy_examples(terminal)
+    terminal.env["SLURM_CONF"] = str(slurm_conf)
+    program = terminal.folder / "ensemble.py"
+    program.write_text(
+        program.read_text()
+        .replace("run = mpidl.fit(", UNEQUAL)
+        .replace("epochs=10,", "epochs=2 + 8 * member, callbacks=[Pause()],")
+        .replace("parameters = ", "pathlib.Path(f'finished-{member}').touch()\nparameters = ")
+        .replace(":.4f", ":.9f")
+    )
+    job = terminal.run("sbatch train.sbatch ensemble.py").split()[-1]
+    reach_time_limit(terminal, job)
+    (terminal.folder / "paused").unlink()
+    ended = pass_time_limit(terminal, job)
+    output = (terminal.folder / f"heat-{job}.out").read_text()
+    assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "2"), output
+    whole = terminal.run("rm -r runs; mpirun -n 2 python ensemble.py")
+    assert re.search("largest error.*", whole)[0] in output

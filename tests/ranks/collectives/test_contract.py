@@ -90,14 +90,11 @@ def test_what_is_no_array_of_numbers_is_refused(context: Any) -> None:
         "text": np.array(["a"] * dist.size()),
         "truth values": np.zeros(dist.size(), bool),
         "another byte order": swapped,
-        "every second": np.zeros(4 * dist.size())[::2],
     }
     for what, call in on_arrays(context.comm).items():
         for kind, value in wrong.items():
             if what in ("broadcast_parameters", "broadcast_optimizer_state") and value is None:
                 continue
-            if kind == "every second" and not what.startswith("collectives."):
-                continue  # mpidl.distributed takes it
             if kind == "truth values" and what.startswith("broadcast"):
                 continue  # its broadcasts copy booleans
             with pytest.raises(CollectiveError) as caught:

@@ -207,3 +207,13 @@ def test_quantize_needs_the_right_to_read_its_samples(one_level, capsys):
     for data in [], ["--data", "data/train"], ["--data", "data/b.npz"]:
         assert main(command + data) and "not read" in capsys.readouterr().err
     assert not Path("small.h5").exists()
+
+
+def test_fit_may_read_its_own_copy_of_granted_samples(one_level):
+    for output in ("runs/first", "runs/second"):
+        mpidl.fit("a.npz", model="mlp", epochs=1, output=output, verbose=False)
+    with pytest.raises(SecurityError, match="not read"):
+        mpidl.fit("data/b.npz", model="mlp", epochs=1, verbose=False)
+    (copy,) = Path("runs/data").glob("*/train")
+    with pytest.raises(SecurityError, match="not read"):
+        mpidl.Reader(copy)

@@ -1,0 +1,51 @@
+"""Collectives give the results of C-contiguous arrays, whatever the layout on each rank."""
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+import mpidl
+from mpidl import collectives
+from mpidl.errors import CollectiveError
+from tests.support.collectives.layouts import check_layouts
+from tests.support.raising import raises
+
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
+
+
+def test_two_ranks_communicate_without_the_third_after_init(context):
+    comm = MPI.COMM_WORLD.Dup()
+    job = mpidl.init(comm)
+    selected = job.select(0)
+    for ranks in (job, comm, selected):
+        x = np.full(2, job.rank)
+        if job.rank == 0:
+            collectives.send(x, 1, comm=ranks)
+        elif job.rank == 1:
+            collectives.recv(x, 0, comm=collectives.get_group(ranks))
+        comm.Barrier()
+        collectives.all_reduce(x, comm=ranks)
+        assert x.tolist() == [2, 2] and collectives.get_group(ranks).shares
+    for used in (selected.comm, comm):
+        used.Free()
+
+
+def test_numpy_arrays(context):
+    check_layouts(context, np.array, np.asarray)
+
+
+def test_cupy_arrays(context, gpu_ops):
+    check_layouts(context, gpu_ops.xp.array, lambda array: array.get())
+
+
+def test_rows_must_match(context):
+    for x in (np.ones((2, context.rank)), np.ones(2, "fdd"[context.rank]), np.ones(())):
+        with raises(CollectiveError, match="axis"):
+            collectives.all_gather_rows(x, comm=context)
+    with pytest.raises(CollectiveError, match="all_gather_rows"):
+        collectives.gather(np.ones(3 + context.rank), comm=context)
+
+
+def test_a_generator_of_rounds_needs_the_array_itself(context):
+    with raises(CollectiveError, match="generator"):
+        collectives.run_rounds(iter(()), np.ones(4)[::2], comm=context, what="halo")

@@ -1,0 +1,154 @@
+"""The README's loop trains as a fleet loop does, or a warning names the layer that differs."""
+
+import copy
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+import mpidl
+from mpidl import collectives, fleet, nn, optim
+from mpidl.errors import DataError
+from mpidl.log import logger
+from tests.support.models.drawn_layers import BLOCKS, draw_batches, draw_model
+from tests.support.raising import raises
+
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
+LR = 0.01
+
+
+@pytest.fixture
+def warnings(context, monkeypatch):
+    texts = []
+    monkeypatch.setattr(logger, "share_warning", None)
+    monkeypatch.setattr(logger, "warning", texts.append)
+    monkeypatch.setattr("mpidl.fleet.ranks._context", None)
+    fleet.init(comm=context)
+    return texts
+
+
+@pytest.fixture
+def file(context, tmp_path):
+    return context.bcast_object(str(tmp_path / "model.h5"), str)
+
+
+def train_plainly(seed, model, loss, job):
+    sgd = optim.SGD(model.parameters, model.ops)
+    for x, y, count in draw_batches(seed, model, loss, job.rank, job.size):
+        outputs, backward = model.forward(x, train=True)
+        backward(loss(outputs, y, count).gradient)
+        collectives.all_reduce(model.parameters.gradients, comm=job, algorithm="ring")
+        sgd.step(LR)
+    return model.ops.to_host(model.parameters.values)
+
+
+def train_with_fleet(seed, model, loss, job):
+    with fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model) as optimizer:
+        for x, y, _ in draw_batches(seed, model, loss, job.rank, job.size):
+            outputs, backward = model.forward(x, train=True)
+            result = loss(outputs, y, optimizer.loss_divisor(len(x)))
+            backward(result.gradient, optimizer.on_gradients_ready)
+            optimizer.step(LR, count=len(x))
+    return model.ops.to_host(model.parameters.values)
+
+
+def is_close(first, second):
+    return np.allclose(first, second, rtol=1e-8, atol=1e-9)
+
+
+def check_seeds(seeds, ops, job, warnings):
+    for seed in seeds:
+        warnings.clear()
+        expected = train_with_fleet(seed, *draw_model(seed, ops), job)
+        model, loss = draw_model(seed, ops, comm=job if seed % 2 else MPI.COMM_WORLD)
+        assert is_close(train_plainly(seed, model, loss, job), expected), (seed, model)
+        assert not warnings, seed
+        is_equal = is_close(train_plainly(seed, *draw_model(seed, ops), job), expected)
+        named = {layer.kind for layer in model.walk() if f" {layer.name} " in " ".join(warnings)}
+        assert is_equal or named, (seed, model)
+        assert len(named) == len(warnings) and named <= {"batch_norm", "mixture_of_experts"}
+
+
+@pytest.mark.ranks(1, 3)
+def test_drawn_models_train_as_with_fleet(context, warnings):
+    check_seeds(range(len(BLOCKS)), mpidl.create_ops("numpy"), context, warnings)
+
+
+@pytest.mark.ci
+@pytest.mark.ranks(2)
+def test_drawn_models_on_a_gpu(context, warnings, gpu_ops):
+    check_seeds([0, 3], gpu_ops, context, warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.ranks(1, 2, 3)
+def test_many_drawn_models(context, warnings):
+    check_seeds(range(200), mpidl.create_ops("numpy"), context, warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.ranks(2)
+def test_many_drawn_models_on_a_gpu(context, warnings, gpu_ops):
+    check_seeds(range(200), gpu_ops, context, warnings)
+
+
+def build(*middle, **options):
+    layers = [nn.Dense(32), *middle, nn.Dense(32), nn.Reshape(4, 4, 2)]
+    model = nn.Model(layers, (8,), mpidl.create_ops("numpy"), dtype=np.float64, **options)
+    model.parameters.initialize(0)
+    return model, nn.MSELoss(model.ops)
+
+
+def test_batch_norm_equals_one_rank_in_each_loop_and_in_a_copy(context, warnings):
+    alone = build(nn.BatchNorm(), comm=MPI.COMM_SELF)
+    model, loss = build(nn.BatchNorm(), comm=context)
+    for train in (train_with_fleet, train_plainly):  # `close` returns the model to its ranks
+        expected = train_plainly(0, *alone, context.alone())
+        assert is_close(train_plainly(0, copy.deepcopy(model), loss, context), expected)
+        assert is_close(train(0, model, loss, context), expected)
+        assert is_close(model.parameters.state, alone[0].parameters.state)
+    assert not warnings
+
+
+def test_dropout_follows_the_rank_in_the_communicator(context):
+    model, _ = build(nn.Dropout(0.5), comm=MPI.COMM_SELF)
+    outputs, _ = model.forward(np.ones((1, 8)), train=True)
+    assert len(set(context.allgather_object(outputs.tobytes(), bytes))) == 1
+
+
+def test_saving_averages_local_statistics_and_compares_the_replicas(context, warnings, file):
+    model, _ = build(nn.BatchNorm(synchronized=False), comm=context, frozen=["dense1"])
+    model.parameters.assign("batch_norm1.running_mean", context.rank)
+    mpidl.save_model(file, model, comm=context)
+    saved = mpidl.load_model(file).model.parameters.value("batch_norm1.running_mean")
+    assert (saved == 1).all() and not warnings
+    model.parameters.assign("dense1.bias", context.rank // 2)
+    mpidl.save_model(file, model, comm=context)
+    assert ["rank 2 in dense1.bias\n" in text for text in warnings] == [True] * context.is_root
+
+
+def test_prediction_is_split_among_the_ranks(context, file, ops, monkeypatch):
+    model = mpidl.load_model(mpidl.save_model(file, build()[0], comm=context), ops)
+    compute = model._compute_from_fields
+    counts = []
+
+    def count_rows(arrays):
+        counts.append(len(arrays["x"]))
+        return compute(arrays)
+
+    monkeypatch.setattr(model, "_compute_from_fields", count_rows)
+    for count in (0, 1, 2, 6, 11):
+        x = np.random.default_rng(count).normal(size=(count, 8))
+        y = model.predict(ops.to_device(x), comm=MPI.COMM_WORLD)
+        assert counts[-1] <= -(-count // 3) and isinstance(y, ops.xp.ndarray)
+        np.testing.assert_allclose(ops.to_host(y), model(x), atol=1e-12, strict=True)
+    assert is_close(model({"x": x}, by_name=True, comm=context)["y"], model(x))
+    with raises(DataError, match="rank 1 in the input"):
+        model.predict(x + (context.rank == 1), comm=context)
+    with raises(DataError):
+        model.predict({"z" if context.rank else "x": x}, comm=context)
+    model.model.parameters.assign("dense1.bias", context.rank)
+    with raises(DataError, match="dense1"):
+        model.predict(x, comm=context)
