@@ -1,9 +1,8 @@
-"""A drawn, correct program on subsets of four ranks: subsets.py FOLDER stop|finish SEED..."""
+"""A drawn program on subsets of four ranks, with the variables FOLDER, MODE and SEEDS."""
 
 import os
 import random
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -90,11 +89,11 @@ def run(seed, *, must_stop):
 
 
 if __name__ == "__main__":
-    Path(sys.argv[1]).mkdir(exist_ok=True)
-    os.chdir(sys.argv[1])
+    Path(os.environ["FOLDER"]).mkdir(exist_ok=True)
+    os.chdir(os.environ["FOLDER"])
     watchdog.LEFT = 0.5
     inquiry.FIRST_INQUIRY, inquiry.UNPROVEN, inquiry.REPEAT = 0.4, 0.8, 0.05
     fleet.init()
     watchdog._tick = 0.05
-    for argument in sys.argv[3:]:
-        run(int(argument), must_stop=sys.argv[2] == "stop")
+    for argument in os.environ["SEEDS"].split():
+        run(int(argument), must_stop=os.environ["MODE"] == "stop")

@@ -26,8 +26,8 @@ def run(tmp_path):
 @pytest.mark.parametrize("first", [0, 6, 12])
 def test_drawn_programs_resume_to_their_uninterrupted_results(first, tmp_path):
     def run_seeds(folder, mode, status, *seeds):
-        arguments = PROGRAM, str(tmp_path / folder), mode, *map(str, seeds)
-        ended = finish(start(4, "python", *arguments, MPIDL_WATCHDOG=""))
+        given = {"FOLDER": str(tmp_path / folder), "MODE": mode, "SEEDS": " ".join(map(str, seeds))}
+        ended = finish(start(4, "python", PROGRAM, MPIDL_WATCHDOG="", **given))
         assert ended.status == status, (seeds, ended.err)
         assert "mpidl: warning" not in ended.err and "mpidl: error" not in ended.err, ended.err
 
@@ -118,7 +118,7 @@ import mpidl.torch as hvd
 def train():
     module = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
     sgd = torch.optim.SGD(module.parameters(), 0.1)
-    hvd.use_all_ranks(module, sgd)
+    hvd.use_all_ranks(module, sgd, torch.utils.data.DataLoader(range(8), batch_size=4))
     module(torch.randn(4, 2) + rank).exp().mean().backward()
     sgd.step()
     return str(module.state_dict())

@@ -194,6 +194,7 @@ run = mpidl.fit("""
 def test_an_unequal_ensemble_crosses_two_time_limits(terminal, slurm_conf):
     copy_examples(terminal)
     terminal.env["SLURM_CONF"] = str(slurm_conf)
+    (terminal.folder / "torch.py").unlink()
     program = terminal.folder / "ensemble.py"
     program.write_text(
         program.read_text()

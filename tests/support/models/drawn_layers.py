@@ -38,10 +38,12 @@ BLOCKS = [
     lambda inner: [nn.Residual(inner(), relu=True)],
     lambda inner: [nn.Recompute(inner())],
     lambda inner: [
-        nn.Concat([nn.Sequential(inner()), nn.Identity(), nn.Constant(SHAPE)]),
-        nn.Dense(2),
+        nn.Concat([nn.Sequential(inner()), nn.Identity()]),
+        nn.Conv2D(2, 1),
     ],
-    lambda inner: [nn.LayerGraph([nn.Node(inner()), nn.Node((), (0, 1), "add")])],
+    lambda inner: [
+        nn.LayerGraph([nn.Node(inner()), nn.Node([nn.Constant(SHAPE)]), nn.Node((), (1, 2), "add")])
+    ],
 ]
 LOSSES = [
     nn.MSELoss,
@@ -68,7 +70,7 @@ def draw_model(seed, ops, **options):
         nn.PerField({"a": (3,), "b": (5,)}, {"a": [nn.Dense(16)], "b": [nn.Dense(16)]}),
     ][rng.randrange(3)]
     body = [*BLOCKS[seed % len(BLOCKS)](inner), *inner()]
-    layers = [first, nn.Reshape(*SHAPE), *body, nn.Dense(2)]
+    layers = [first, nn.Reshape(*SHAPE), *body, nn.Conv2D(2, 1)]
     model = nn.Model(layers, (8,), ops, dtype=np.float64, **options)
     model.parameters.initialize(seed)
     return model, LOSSES[seed % len(LOSSES)](ops)
