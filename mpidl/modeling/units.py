@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import ArrayLike
 
-from mpidl.accelerator.process import this_process
 from mpidl.backend import Array
 from mpidl.comm.transport import array_module, is_device
 from mpidl.data.schema.axes import channel_shape
@@ -28,8 +27,8 @@ MIN_STEPS = 1000  # float32 values within one standard deviation of a label
 
 
 def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
-    """Warn on rank 0 if rounding to float32 would spoil a model's predictions."""
-    if model.parameters.dtype == np.float64 or this_process.find_rank():
+    """Warn if rounding to float32 would spoil a model's predictions."""
+    if model.parameters.dtype == np.float64:
         return
     limits = np.finfo(np.float32)
     for field in task.spec.features if task.spec.task == "rollout" else task.spec.target.fields:
@@ -39,7 +38,7 @@ def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
             is_constant = std == 1 or std < 1e-14 * abs(mean)  # a std of 0 is stored as 1
             is_coarse = std < MIN_STEPS * step and not is_constant
             if is_coarse or abs(mean) + 4 * std > float(limits.max):
-                logger.warning(
+                logger.shared_warning(
                     f"float32 predictions cannot resolve {field.name!r}, which has the mean "
                     f"{mean:.9g} and the standard deviation {std:.3g}\n"
                     f"  what to do: {remedy}; or shift and scale the values"

@@ -30,4 +30,5 @@ def select_label(arrays: Arrays, places: Places, name: str) -> np.ndarray:
     if field not in arrays:
         what = f"the batch has no label column or field {name!r}"
         raise DataError(what, remedy=nearest(name, [*places, *arrays]))
-    return arrays[field] if index is None else arrays[field][:, index]
+    values: np.ndarray = arrays[field]
+    return values if index is None else values[:, index]
