@@ -58,9 +58,13 @@ def _keyval() -> int:
     return int(mpi.load().Comm.Create_keyval(delete_fn=lambda comm, key, value: value.free()))
 
 
+def _has_attributes(comm: object) -> bool:
+    return isinstance(comm, (mpi.load().Intracomm, Protected))
+
+
 def find_reservation(comm: MPITypes.Comm) -> Reservation | None:
     """Return the reservation of a communicator, if it has one."""
-    if not (_reservations and isinstance(comm, (mpi.load().Intracomm, Protected))):
+    if not (_reservations and _has_attributes(comm)):
         return None
     reservation: Reservation | None = comm.Get_attr(_keyval())
     return reservation
@@ -82,7 +86,7 @@ def reserve_group(
         node: Identifies this rank's node.
         parent: The reservation of a superset of the ranks, which has already probed the network.
     """
-    if comm.Get_size() == 1 or find_reservation(comm) is not None:
+    if comm.Get_size() == 1 or not _has_attributes(comm) or find_reservation(comm):
         return
     placeholder = Activity(comm, "world")
     local = node, placeholder.key[-1], len(_reservations)
