@@ -25,7 +25,7 @@ from mpidl.collectives.api import (
     send,
 )
 from mpidl.collectives.group import Group, get_group
-from mpidl.collectives.rows import all_gather_rows
+from mpidl.collectives.rows import all_gather_rows as all_gather_rows
 from mpidl.collectives.schedule import Exchange
 from mpidl.compat import provide_former_names
 
@@ -34,7 +34,6 @@ __all__ = [
     "Group",
     "Window",
     "all_gather",
-    "all_gather_rows",
     "all_reduce",
     "all_to_all",
     "barrier",

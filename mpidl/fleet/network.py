@@ -224,6 +224,7 @@ class LoopNetwork:
             self.checkpoints.lock.before_step()
         self.safeguards.before_step(lr)
         self.passes.finish(local.count)
+        self.model.runtime._local_samples = 1  # the next pass may belong to another loop
         if not self.step and self.context.is_root:
             self._warn_if_count_missing()
         if self._lacks_length:

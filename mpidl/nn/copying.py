@@ -44,6 +44,7 @@ def copy_model(model: M, memo: dict[int, object]) -> M:
     _copy_views(parameters, memo)
     vars(clone).update(deepcopy(vars(model), memo))
     clone.parameters._updates.on_change = clone.runtime._note_update
+    clone.runtime._local_samples = 1
     if runtime.reduce is not None and runtime._ranks is None:  # the ranks of a training run
         clone.runtime._leave_loop(clone)
     elif runtime._ranks is not None:

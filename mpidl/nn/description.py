@@ -39,7 +39,7 @@ class DescribedLayers(list[Layer]):
         return None
 
 
-def describe_layers(layers: Sequence[Layer], input_shape: tuple[int, ...]) -> Description | None:
+def find_description(layers: Sequence[Layer], input_shape: tuple[int, ...]) -> Description | None:
     """Return the description of a built-in model, or None for any other layers."""
     if isinstance(layers, DescribedLayers):
         return layers.description(input_shape)

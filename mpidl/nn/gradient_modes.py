@@ -5,17 +5,13 @@ Layers always overwrite their gradients, so both modes work with a copy of the e
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from mpidl.backend import Array
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.runtime import GradientsReady as GradientsReady
+from mpidl.nn.runtime import Propagate as Propagate
 from mpidl.nn.runtime import Runtime
-
-# Called during backward as soon as the gradients [start, stop) of the flat buffer are final.
-GradientsReady = Callable[[int, int], None]
-Propagate = Callable[[Array, GradientsReady | None], "Array | None"]
 
 
 class GradientModes:

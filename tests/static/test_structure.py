@@ -26,6 +26,7 @@ GROWN_CONSTRUCTORS = {
     ROOT / "mpidl/data/prepare/appending.py": 10,
     ROOT / "mpidl/data/loading/sampler.py": 13,
     ROOT / "mpidl/fleet/optimizer.py": 9,
+    ROOT / "mpidl/nn/model.py": 9,
 }
 FREE = {"LICENSE"}
 # (importer, imported): imports in functions or for types that may close a cycle
@@ -37,6 +38,8 @@ BACK_REFERENCES = [
     ("config.features", "config.load"),  # the type of the configuration that calls it
     ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
     ("nn.assignments", "nn.parameters"),  # the type of the parameters that own it
+    ("nn.copying", "nn.model"),  # the type of the model that calls it
+    ("nn.runtime", "nn.model"),  # the type of the model that owns it
     ("serving.access.rules", "serving.access.secured"),  # an implementation that needs cryptography
     ("train.callbacks.runner", "train.trainer"),  # callbacks see the whole run
 ]

@@ -190,6 +190,7 @@ def test_device_arrays_return_to_the_device():
 def test_networks_resume_from_one_save(context, read_log):
     fleet.init("local_sgd", steps=3, recipe=False)
     with build(kind=optim.SGD) as second, build(head=second) as first:
+        assert "equal weights" in read_log()
         weights = []
         train(first, second, epochs=3, after=lambda _: weights.append(second.values().tobytes()))
     assert context.comm.allgather(weights) == [weights] * 2 and "warning" not in read_log()
