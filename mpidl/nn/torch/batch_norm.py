@@ -176,11 +176,11 @@ def _normalize(
     x: Tensor, weight: Tensor | None, bias: Tensor | None, call: _Call, reduction: NormReduction
 ) -> Tensor:
     """Normalize `x` with a weight that is equal on all ranks. Collective."""
-    # With 16-bit running statistics, the fused operators would round the counts.
-    is_exact = call.running_mean is None or call.running_mean.dtype == _accumulation_dtype(x)
-    is_supported = has_fused_batch_norm(x.device.type) and (weight is not None or bias is None)
-    if is_exact and is_supported and (place := reduction.place):
-        return _FusedNormalize.apply(_dense(x), weight, bias, call, place)
+    if has_fused_batch_norm(x.device.type) and (weight is not None or bias is None):
+        # With 16-bit running statistics, the fused operators would round the counts.
+        is_exact = call.running_mean is None or call.running_mean.dtype == _accumulation_dtype(x)
+        if is_exact and (place := reduction.place):
+            return _FusedNormalize.apply(_dense(x), weight, bias, call, place)
     return _Normalize.apply(x, weight, bias, call)
 
 

@@ -52,7 +52,9 @@ def is_weight_of(layer: torch.nn.Module | None, weight: torch.Tensor | None) -> 
     """Return whether `layer` is a batch norm layer, and `weight` its parameter or both are None."""
     if weight is not None and not isinstance(weight, torch.nn.Parameter):
         return False
-    return isinstance(layer, private.BatchNormBase) and getattr(layer, "weight", None) is weight
+    if not isinstance(layer, private.BatchNormBase):
+        return False
+    return private.parameter_table(layer).get("weight") is weight
 
 
 def name_whole_parameter(weight: torch.Tensor | None) -> str:
