@@ -111,6 +111,11 @@ class LightningHooks:
         if self._fit is not None:
             self._fit.clean(checkpoint)
 
+    def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        """Keep the best models of a restarted run."""
+        if self._fit is not None:
+            self._fit.adapt_callback_states(checkpoint["callbacks"])
+
     def on_fit_end(self, trainer: Any, module: Any) -> None:
         """Detach from the Trainer."""
         if self._fit is not None:
@@ -138,7 +143,7 @@ class LightningFit:
         self._sums: dict[str, dict[str, Any]] = {}  # restored, and not yet added to Lightning's
         self._is_saving = self._has_copied_loader = False
         checkpoints.wrap(trainer._checkpoint_connector, "resume_start", self._choose_file)
-        checkpoints.wrap(trainer._checkpoint_connector, "restore_callbacks", self._load_callbacks)
+        checkpoints.wrap(trainer._checkpoint_connector, "restore_callbacks", self._keep_weights)
         # Lightning's handlers communicate and save in the middle of a step, and requeue the job.
         checkpoints.wrap(trainer._signal_connector, "register_signal_handlers", lambda _: None)
         checkpoints.wrap(trainer.strategy, "process_dataloader", self._process_loader)
@@ -149,20 +154,22 @@ class LightningFit:
             logger.notice(f"resuming from {self._source} instead of ckpt_path={str(path)!r}")
         original(str(self._source / FILE) if self._source else path, *args, **kwargs)
 
-    def _load_callbacks(self, original: Method) -> None:
+    def _keep_weights(self, original: Method) -> None:
+        original()
+        if self._source:
+            self._loaded = LoadedWeights(self._trainer.lightning_module)
+
+    def adapt_callback_states(self, states: dict[str, dict[str, Any]]) -> None:
+        """Edit saved states before Lightning loads them, and note what it drops. Collective."""
         if not self._source:
-            original()
             return
         trainer = self._trainer
-        states = trainer._checkpoint_connector._loaded_checkpoint.get("callbacks", {})
         for saver in trainer.checkpoint_callbacks:
             state = states.get(saver.state_key, {})
             if state.get("best_k_models") and state.get("dirpath", saver.dirpath) != saver.dirpath:
                 self._keep_best_models(saver, state)
         unclaimed = states.keys() - {callback.state_key for callback in trainer.callbacks}
         self.checkpoints.dropped += sorted(f"callback {key}" for key in unclaimed)
-        original()
-        self._loaded = LoadedWeights(trainer.lightning_module)
 
     def _keep_best_models(self, saver: Any, state: dict[str, Any]) -> None:
         """Adapt the saved state of a ModelCheckpoint to its new folder, or warn. Collective."""
