@@ -343,7 +343,8 @@ class LoadedRun(LoadedModel):
         try:
             self.use_task(task)
         except ConfigError as error:
-            if task.spec.target != self.spec.target:  # it may have an input's length by chance
+            # A label may have the length of an input by chance.
+            if task.spec.target != self.spec.target and not isinstance(error, DryRunError):
                 spec = msgspec.structs.replace(task.spec, target=self.spec.target)
                 with suppress(ConfigError):
                     return self.use_task(task._copy_with_input_spec(spec))
@@ -365,7 +366,7 @@ class LoadedRun(LoadedModel):
         try:
             return build_for_inference(build)
         except DryRunError:
-            if call is None or not task.spec.needs_samples:
+            if call is None or not task.spec.needs_samples or task.spec.target != self.spec.target:
                 raise
         # Made-up samples prove nothing about this module, so the first real batch is its trial.
         return build_for_inference(build, msgspec.structs.replace(call, shape=task.input_shape))

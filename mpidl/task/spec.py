@@ -486,6 +486,8 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             spans_long_steps=other.spans_long_steps,
             step_data=other.step_data,
             has_former_plan=other.has_former_plan,
+            # How the dry run has succeeded may depend on the release and on the micro-batch size.
+            interface=other.interface if self.packed == other.packed else self.interface,
         )
 
     def normalized_as(self, other: InputSpec) -> InputSpec:

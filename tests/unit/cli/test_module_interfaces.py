@@ -164,6 +164,13 @@ def test_metrics_score_the_named_output_and_predict_writes_all(train, command, f
     assert run.metrics["loss"][-1] == pytest.approx((rmse / LABEL.std()) ** 2, rel=1e-4)
 
 
+def test_a_resumed_run_keeps_its_prediction(train, command):
+    train("self.b(h)", "outputs.mean()", "--set task.prediction=0")
+    resume = "train run.toml --resume --set train.epochs=2 --set task.prediction="
+    assert "another task.prediction" in command(f"{resume}1", fails=True)
+    command(f"{resume}0")
+
+
 def test_a_classifier_may_return_its_features(train, command):
     y = np.arange(20) % 3
     train("x, self.b(h)", "F.cross_entropy(outputs[1], y)", y=y)

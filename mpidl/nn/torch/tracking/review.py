@@ -40,6 +40,14 @@ class TrialReview:
         Raises:
             ConfigError: The shape of an output sample depends on the batch size.
         """
+        try:
+            return self._correct(declared)
+        except Exception as error:
+            if not is_memory_error(error):
+                raise
+            return self._trial  # the run's own batches may be smaller
+
+    def _correct(self, declared: Arguments) -> ModuleTrial:
         trial = self._trial
         arguments = trial.input.arguments
         if trial.unused:
@@ -72,8 +80,7 @@ class TrialReview:
         except FrozenWeightsError:
             raise
         except Exception as error:
-            is_expected = isinstance(error, ConfigError) or is_memory_error(error)
-            if not (is_expected or failures.is_error_of_pass(error)):
+            if not (isinstance(error, ConfigError) or failures.is_error_of_pass(error)):
                 raise
             return None
 
