@@ -1,17 +1,14 @@
 """Trains a recipe in a loop for one process, with and without `use_all_ranks`."""
 
 import io
-import itertools
 
 import numpy as np
 import torch
-from mpi4py import MPI
 from torch.nn.functional import mse_loss
 from torch.optim.swa_utils import update_bn
 from torch.utils.data import DataLoader, TensorDataset
 
 import mpidl.torch as hvd
-from mpidl.torch.joining import members
 from mpidl.torch.resume import sources
 from tests.ranks.differential import modules, training
 from tests.ranks.differential.recipes import make_data
@@ -23,8 +20,6 @@ def train(recipe, context, folder, say):
     """Return this rank's result and that of the reference."""
     saved = context.on_root(lambda: _train_reference(recipe), "training the reference", bytes)
     expected = torch.load(io.BytesIO(saved), weights_only=True)
-    # An earlier case may have been rejected when only some ranks had registered an optimizer.
-    members._numbers = itertools.count(context.comm.allreduce(next(members._numbers), MPI.MAX))
     loop = Loop(recipe, context.rank).distribute()
     if recipe.resume_at:
         state = loop.state(folder)
