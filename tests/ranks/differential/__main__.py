@@ -29,9 +29,6 @@ def run_seeds(seeds, context, folder, *, jobs):
         faulthandler.dump_traceback_later(CASE_SECONDS, exit=True)
         run, recipe = (run_job, draw_job(seed)) if jobs else (run_case, draw(seed))
         outcome = run(recipe, context, folder)
-        if not jobs and recipe.kind == "loop" and outcome.verdict == "rejected":
-            hvd.shutdown()  # some ranks may have announced a step that never takes place
-            hvd.init()
         faulthandler.cancel_dump_traceback_later()
         if context.is_root and (outcome.verdict != "equal" or not outcome.is_acceptable):
             print("expected:" if outcome.is_acceptable else "FAILED:", outcome, flush=True)

@@ -97,7 +97,9 @@ def draw(seed):
     rng = random.Random(seed)
     while True:
         common = _draw_common(rng)
-        if seed % BRANCH_EVERY == BRANCH_EVERY - 1:
+        # A rejected loop may leave a step announced, which would fail all later loops of the job.
+        is_gain_loop = seed >= INTERFACE_SEEDS and seed % 2
+        if seed % BRANCH_EVERY == BRANCH_EVERY - 1 and not is_gain_loop:
             common["blocks"] = (*common["blocks"][1:], rng.choice(list(modules.NORM_BRANCHES)))
         if seed >= INTERFACE_SEEDS and (seed % 2 or rng.random() < 0.3):
             common["blocks"] = (rng.choice(list(modules.GAINS)), *common["blocks"][1:])
