@@ -26,6 +26,7 @@ from mpidl.nn import FlatParameters
 from mpidl.nn.torch.batch_norm import NormReduction
 from mpidl.optim import RunState
 from mpidl.sync import AllReduce, AsynchronousStrategy, StepScalars, SynchronousStrategy
+from mpidl.sync.consistency import is_check_due
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.adam_steps import ADAMS
@@ -371,7 +372,7 @@ class GradientExchange(ABC):
         were_identical, self._were_identical = self._were_identical, None
         if were_identical is not None and not were_identical():
             self.check_consistency()
-        if not guard.is_check_due(self._exchanges) or self.context.size == 1:
+        if not is_check_due(self._exchanges) or self.context.size == 1:
             return
         gpu = None if self._buffer is None else self._buffer.gpu
         if gpu is None:

@@ -15,7 +15,6 @@ from mpidl.distributed.arrays import TensorBuffer
 from mpidl.errors import NumericsError
 from mpidl.nn.torch.step.graph import IGNORED, has_summed_term, has_weighted_mean
 from mpidl.sync.consistency import compare_later, require_identical
-from mpidl.sync.consistency import is_check_due as is_check_due
 from mpidl.torch.gradients.tracking import is_lazy
 
 _SUMMED = (

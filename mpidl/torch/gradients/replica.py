@@ -21,6 +21,7 @@ from mpidl.log import logger
 from mpidl.nn.torch.batch_norm import batch_norms
 from mpidl.patches.private import tensor_hooks, tensor_version
 from mpidl.patches.untraced import untraced
+from mpidl.sync.consistency import is_check_due
 from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
@@ -90,7 +91,7 @@ class ReplicaExchange(BackwardExchange):
         """
         if not everything:
             self._stepped = set()
-            if guard.is_check_due(self._exchanges + 1) and (problem := loss_problem()):
+            if is_check_due(self._exchanges + 1) and (problem := loss_problem()):
                 self.warn(problem)
         super().finish(everything=everything)
 
