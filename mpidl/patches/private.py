@@ -230,3 +230,13 @@ def has_compiled() -> bool:
 
 # Python
 before_thread_shutdown = _find("threading._register_atexit", "complete a write at exit")
+
+
+def finish_lazy_layer(layer: Any) -> None:
+    """Turn a lazy layer whose tensors exist into an ordinary one, as its first pass would."""
+    if "_initialize_hook" not in vars(layer):
+        return
+    for name in ("_initialize_hook", "_load_hook"):
+        vars(layer).pop(name).remove()
+    if layer.cls_to_become is not None:
+        layer.__class__ = layer.cls_to_become

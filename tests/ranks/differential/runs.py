@@ -43,8 +43,6 @@ def train(recipe, context, folder, say):
 
 def _predict_longer_series(recipe, predictor, reference):
     """Return the weights and all outputs of both models, for more steps than in training."""
-    actual = training.state_of(predictor.model.layers[0].module)
-    expected = training.state_of(reference)
     fields = make_fields(recipe.samples, steps=7)
     predictor.follow({name: tuple(tensor.shape[1:]) for name, tensor in fields.items()})
     predicted = predictor.predict({name: tensor.numpy() for name, tensor in fields.items()})
@@ -58,6 +56,9 @@ def _predict_longer_series(recipe, predictor, reference):
         named = {"value": outputs[:, modules.OUTPUTS :], "output": outputs}
     else:
         named = {"value": outputs}
+    # After the passes, as in `result_of`, because some blocks change their weights in them
+    actual = training.state_of(predictor.model.layers[0].module)
+    expected = training.state_of(reference)
     actual |= {name: torch.from_numpy(array).double() for name, array in predicted.items()}
     expected |= {name: tensor.double() for name, tensor in named.items()}
     return {name: tensor.cpu() for name, tensor in actual.items()}, expected

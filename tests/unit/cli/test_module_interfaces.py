@@ -86,7 +86,8 @@ def in_units(tensor):
 
 @pytest.mark.core("2000")
 @pytest.mark.parametrize("first", [1, 2000])
-def test_a_module_that_needs_real_ids_works_without_its_dataset(train, command, first):
+def test_a_module_that_needs_real_ids_works_without_its_dataset(train, command, first, monkeypatch):
+    monkeypatch.setitem(globals(), "NET", NET.replace("nn.Linear(3, 1)", "nn.LazyLinear(1)"))
     train(f"self.a(h + self.table(site - {first}))", first=first)
     shutil.rmtree("data")
     for steps in (4, 7):

@@ -55,6 +55,7 @@ from mpidl.nn.torch.trial import (
     try_module,
 )
 from mpidl.nn.torch.trial_up_to_0_9 import EvaluationPasses
+from mpidl.patches.private import finish_lazy_layer
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import list_names
 
@@ -67,12 +68,16 @@ def _create_lazy(tried: TrialInput, module: torch.nn.Module) -> None:
         replace(tried, settings=replace(tried.settings, device=PROCESSORS)).first_pass(module)
 
 
-def _size_lazy(shapes: Mapping[str, Shape], module: torch.nn.Module) -> None:
-    """Create lazy tensors without a pass, as `load_state_dict` does. A checkpoint fills them."""
+def _size_lazy(tried: TrialInput, shapes: Mapping[str, Shape], module: torch.nn.Module) -> None:
+    """Create lazy tensors for a checkpoint's values, even if made-up samples fail."""
+    with suppress(Exception):  # a pass also sets attributes such as `in_features`
+        _create_lazy(tried, module)
     for name, tensor in named_tensors(module).items():
         if is_lazy(tensor):
             tensor.materialize(shapes[name])
             tensor.detach().zero_()
+    for layer in module.modules():
+        finish_lazy_layer(layer)
 
 
 class ModuleBlueprint:
@@ -278,7 +283,7 @@ class ModuleBlueprint:
         self.arguments = trial.input.arguments
         factory.first_pass = partial(_create_lazy, trial.input)
         if self.recalled and self.recalled.lazy_shapes:
-            factory.first_pass = partial(_size_lazy, self.recalled.lazy_shapes)
+            factory.first_pass = partial(_size_lazy, trial.input, self.recalled.lazy_shapes)
         if factory.cast or factory.is_lazy or any(map(is_buffer, factory.shared)):
             self.module = factory.create(self.seed)
         if factory.options.only_evaluates:
