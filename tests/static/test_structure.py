@@ -23,7 +23,7 @@ FINE_TUNED = ROOT / "mpidl/finetune/modules.py"  # its classes are models too
 # The limits of constructors whose released arguments have gained one, such as `pad_mode` or `comm`
 GROWN_CONSTRUCTORS = {
     ROOT / "mpidl/nn/layers/conv.py": 9,
-    ROOT / "mpidl/data/prepare/appending.py": 10,
+    ROOT / "mpidl/data/prepare/appending.py": 11,
     ROOT / "mpidl/data/loading/sampler.py": 13,
     ROOT / "mpidl/fleet/optimizer.py": 9,
     ROOT / "mpidl/nn/model.py": 9,

@@ -26,7 +26,7 @@ from mpidl.storage import is_sealed
 ListedShard = tuple[Path, Shard]
 
 
-class Comparison(msgspec.Struct):
+class ChecksumFindings(msgspec.Struct):
     """The paths that are not known to be intact. Each has been reported.
 
     Attributes:
@@ -38,14 +38,14 @@ class Comparison(msgspec.Struct):
     unverified: list[str] = []
 
 
-def compare_signed(folder: Path, signed: Mapping[str, str] | None = None) -> Comparison:
+def compare_signed(folder: Path, signed: Mapping[str, str] | None = None) -> ChecksumFindings:
     """Compare the unencrypted files of the datasets in a folder, and name the encrypted ones.
 
     Args:
         signed: The verified SHA-256 of each file, if `verify_originals` has run too.
     """
     digests = {folder / name: digest for name, digest in (signed or {}).items()}
-    result = Comparison()
+    result = ChecksumFindings()
     manifests = sorted(folder.rglob(NAME))
     encrypted = [str(path.parent) for path in manifests if is_sealed(path)]
     for file, shard in _list_shards(manifests, result):
@@ -67,7 +67,7 @@ def compare_signed(folder: Path, signed: Mapping[str, str] | None = None) -> Com
 
 def compare_before_sealing(paths: Sequence[Path], context: Context) -> list[str]:
     """Compare the plaintext shards at or below `paths`, and return the damaged ones. Collective."""
-    result = Comparison()
+    result = ChecksumFindings()
 
     def list_chosen() -> list[ListedShard]:
         manifests = {path.parent / NAME for path in paths if path.is_file()}
@@ -100,7 +100,7 @@ def warn_of_damage(files: Sequence[str], remedy: str) -> None:
         )
 
 
-def _list_shards(manifests: Iterable[Path], result: Comparison) -> list[ListedShard]:
+def _list_shards(manifests: Iterable[Path], result: ChecksumFindings) -> list[ListedShard]:
     """Return the files with a checksum that the unencrypted manifests list."""
     listed = []
     for path in manifests:
@@ -119,7 +119,7 @@ def _list_shards(manifests: Iterable[Path], result: Comparison) -> list[ListedSh
     return listed
 
 
-def _compare(file: Path, shard: Shard, result: Comparison) -> None:
+def _compare(file: Path, shard: Shard, result: ChecksumFindings) -> None:
     try:
         if not matches_manifest(file, shard):
             result.damaged.append(str(file))
@@ -127,6 +127,6 @@ def _compare(file: Path, shard: Shard, result: Comparison) -> None:
         _warn_of_failure(file, error, result)
 
 
-def _warn_of_failure(path: Path, error: Exception, result: Comparison) -> None:
+def _warn_of_failure(path: Path, error: Exception, result: ChecksumFindings) -> None:
     logger.warning(f"the checksums of {path} cannot be compared: {error}")
     result.unverified.append(str(path))
