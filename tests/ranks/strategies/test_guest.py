@@ -109,8 +109,9 @@ def test_collectives_take_any_shape(shape, context):
     values += context.rank
     collectives.broadcast(values, comm=context.comm, root=1)
     np.testing.assert_array_equal(values, expected + 1)
-    with raises(CollectiveError, match="contiguous"):
-        collectives.all_reduce(np.ones((7, 5), int).T, comm=context.comm, algorithm="ring")
+    transposed = np.ones((7, 5), int).T
+    collectives.all_reduce(transposed, comm=context.comm, algorithm="ring")
+    assert (transposed == context.size).all()
 
 
 @pytest.mark.ci("mean-f8-1", "max-i2-1", "max-i2-1600001")
