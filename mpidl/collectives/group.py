@@ -211,7 +211,8 @@ class Group(Activity):
     def _survey_ranks(self) -> None:
         MPI = mpi.load()
         self._adopt_root_settings()
-        self.node_comm = self.comm.Split_type(MPI.COMM_TYPE_SHARED, self.rank)
+        if not self._is_incomplete:
+            self.node_comm = self.comm.Split_type(MPI.COMM_TYPE_SHARED, self.rank)
         self.comms.append(self.node_comm)
         first = objects.bcast(self.node_comm, self.rank, int)
         ranks = objects.allgather(self.comm, (first, _RankDevices.here()), tuple[int, _RankDevices])
@@ -389,8 +390,7 @@ class Group(Activity):
                 route.by_nccl.communicator.release()
         if self._backends is not None:
             self._backends.free()
-        if not self._is_incomplete:
-            self.node_comm.Free()
+        self.node_comm.Free()
         self.comm.Free()
 
     def _use_reservation(self, reservation: Reservation) -> None:
@@ -401,6 +401,7 @@ class Group(Activity):
         reservation.take()
         self.is_being_created = False
         self._use_clone(reservation.comm)
+        self.node_comm = reservation.node_comm
         self.nodes = reservation.nodes
         self.node_count = max(self.nodes) + 1
         self.piece = reservation.piece

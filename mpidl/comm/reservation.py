@@ -31,10 +31,11 @@ class Reservation:
 
     Attributes:
         placeholder: Has the group's key, and shows the watchdog that this rank has made no call.
-        is_taken: Whether a group owns `comm`.
+        is_taken: Whether a group owns the communicators.
     """
 
     comm: MPITypes.Intracomm
+    node_comm: MPITypes.Comm
     nodes: tuple[int, ...]
     piece: int
     placeholder: Activity
@@ -50,6 +51,7 @@ class Reservation:
         """Free the communicator unless a group owns it. Collective."""
         if not (self.is_taken or mpi.is_finalized):
             self.take()
+            self.node_comm.Free()
             self.comm.Free()
 
 
@@ -99,6 +101,7 @@ def reserve_group(
     cloned = clone(comm)
     placeholder.comms.append(cloned)
     piece = parent.piece if parent and any(nodes) else tcp.choose_piece(private, nodes)
-    reservation = Reservation(cloned, nodes, piece, placeholder)
+    node_comm = cloned.Split_type(mpi.load().COMM_TYPE_SHARED, cloned.Get_rank())
+    reservation = Reservation(cloned, node_comm, nodes, piece, placeholder)
     _reservations.add(reservation)
     comm.Set_attr(_keyval(), reservation)

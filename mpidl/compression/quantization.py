@@ -27,6 +27,8 @@ from mpidl.comm.activity import CollectiveCall
 from mpidl.comm.transport import array_module, is_device
 from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite
+from mpidl.errors import CollectiveError
+from mpidl.log import logger
 from mpidl.optim import RunState
 
 FLUSH = Exchange(0, NOTHING, 0, NOTHING, False)  # empty round that completes the pending one
@@ -344,6 +346,7 @@ class Float16(Quantized):
     block = 32
     _recipe_warmup = 0.0
     dtype: ClassVar[np.dtype[Any]] = FLOAT16
+    _has_warned = False
 
     def __init__(self, options: Compressor.Options | None = None, *, seed: int = 0) -> None:
         super().__init__(options, seed=seed)
@@ -354,13 +357,13 @@ class Float16(Quantized):
 
         Raises:
             CollectiveError: The sum is beyond the largest float16, and the group has
-                `checks_overflow`; on every rank.
+                `checks_overflow`; on every rank. Otherwise the first overflow gets a warning.
         """
         self._enqueue(values, group, key, layout)
         self._check_enqueued(group)
 
     def _enqueue(self, values: Any, group: Group, key: str, layout: Layout = ()) -> None:
-        is_checked = self.dtype == FLOAT16 and values.size and group.checks_overflow
+        is_checked = self.dtype == FLOAT16 and values.size
         peak = array_module(values).maximum(values.max(), -values.min()) if is_checked else None
         super().reduce(values, group, key, layout)
         if is_checked:
@@ -369,7 +372,17 @@ class Float16(Quantized):
     def _check_enqueued(self, group: Group) -> None:
         unchecked, self._unchecked = self._unchecked, []
         for values, peak, key in unchecked:
-            checks.refuse_overflowed(values, float(peak), "sum", group, key)
+            try:
+                checks.refuse_overflowed(values, float(peak), "sum", group, key)
+            except CollectiveError as error:
+                if group.checks_overflow:
+                    raise
+                if group.rank == 0 and not self._has_warned:
+                    logger.warning(
+                        f"{error.what}. The gradient is infinite\n  what to do: nothing if a "
+                        'GradScaler skips such steps; otherwise use compression="bf16"'
+                    )
+                self._has_warned = True
 
     def packet_bytes(self, count: int) -> int:
         return 2 * count

@@ -280,7 +280,7 @@ def _list_blocks(whole: PackedOutputs, task: Task) -> list[PackedOutputs]:
     return []
 
 
-def log_interface(task: Task, config: Config) -> None:
+def log_interface(task: Task, prediction: int | str | None) -> None:
     """Log how a run calls its module, unless that follows the convention."""
     interface = task.spec.interface or ModuleInterface()
     if interface.scalars:
@@ -293,7 +293,7 @@ def log_interface(task: Task, config: Config) -> None:
             f", and targets of shape {format_batch_shape(to_torch_order(task.spec.target.shape))}"
         )
     text += f"; the metrics score {packed.describe_prediction()}"
-    if config.task.prediction is None:
+    if prediction is None:
         text += f", the first output that fits the label; {SETTING} selects another"
     logger.info(text)
 

@@ -32,8 +32,6 @@ FOLDER = "elastic"  # default parent directory of the commits
 # its key and its order.
 _POSITION, _FORMER_POSITION = "processed_num", "used"
 FINISHED = "finished"  # a file with the number of the last commit when `run` returned
-# The default folder and the digest of the names of each state whose `run` has returned
-_finished: set[tuple[Path, str]] = set()
 _writers: dict[Path, object] = {}  # folder -> the token of the last state that has committed there
 
 
@@ -43,8 +41,7 @@ class State(SavedState):
     Args:
         folder: Directory of the checkpoints. Defaults to `elastic/NAME`, where NAME is the script's
             name. If that directory belongs to a state with different keyword names, a checksum of
-            the names is appended to the path. After a function of `run` has returned, the next
-            state with the same names gets `elastic/NAME-state-2`, and so on.
+            the names is appended to the path. Give each further state of a program its own folder.
         keep: Number of commits to keep.
         values: The objects and values to save, as for `mpidl.torch.State`.
     """
@@ -172,34 +169,10 @@ class State(SavedState):
                 return
         logger.notice(f"{text}. {remedy}")
 
-    def _skip_finished_folders(self) -> None:
-        """Move on from default folders in which this process has finished training. Collective."""
-        first = self._default_folder
-        if first is None or first != self._folder:
-            return
-
-        def choose() -> str:
-            folder = first
-            number = 1
-            while (folder.absolute(), self._names_digest) in _finished and folder.is_dir():
-                number += 1
-                folder = Path(f"{first}-state-{number}")
-            if folder != first:
-                logger.notice(
-                    f"this elastic state commits to {folder}, since an earlier one has finished in "
-                    f"{first}. To continue from that state, pass folder={str(first)!r}"
-                )
-            return str(folder)
-
-        chosen = self._context.on_root(choose, f"looking into {first}", str)
-        self._folder = self._default_folder = Path(chosen)
-
-    def _note_finished(self, *, is_root: bool) -> None:
-        if self._default_folder is not None and self._committed is not None and is_root:
-            _finished.add((self._default_folder.absolute(), self._names_digest))
-            if self._folder.is_dir():
-                with suppress(OSError, MpidlError):  # the file only selects a later message
-                    write_file(self._folder / FINISHED, b"%d" % self._commits)
+    def _note_finished(self) -> None:
+        if self._default_folder and self._committed is not None and self._folder.is_dir():
+            with suppress(OSError, MpidlError):  # the file only selects a later message
+                write_file(self._folder / FINISHED, b"%d" % self._commits)
 
     def check_host_updates(self) -> None:
         """Exit with `STOPPED` if any rank has received a stop request. Collective."""
@@ -212,11 +185,9 @@ class State(SavedState):
         As in Horovod, modules and optimizers are broadcast in their current state, while plain
         values such as counters are first reset to their last committed values.
         """
-        if self._committed is None:
-            self._skip_finished_folders()
-            if self._resume():
-                self.on_reset()
-                return
+        if self._committed is None and self._resume():
+            self.on_reset()
+            return
         vars(self).update(self._committed or {})
         self._contents.broadcast(vars(self))
         for part in self._contents.parts.values():
@@ -256,8 +227,8 @@ def run(function: Callable[..., Any]) -> Callable[..., Any]:
         state.sync()
         is_root = ranks.rank() == 0  # the function may call `shutdown`
         result = function(state, *args, **options)
-        if isinstance(state, State):
-            state._note_finished(is_root=is_root)
+        if is_root and isinstance(state, State):
+            state._note_finished()
         return result
 
     return start

@@ -517,7 +517,7 @@ def _match_task_and_model(
 
         verify_conversion(reader, task, model)
     say_remarks(model)
-    log_interface(task, config)
+    log_interface(task, config.task.prediction)
     by_channel = config.data.normalize != "field" and config.data.std is None
     note_size_limits(
         task.spec, reader.manifest, by_channel=by_channel, has_held_out=bool(config.data.held_out)

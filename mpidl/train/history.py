@@ -42,14 +42,14 @@ def _warn_of_other_activation(stored: Mapping[str, object], model: Mapping[str, 
         )
 
 
-def store_opener(spec: InputSpec, config: Config, context: Context) -> None:
+def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context: Context) -> None:
     """Copy the dataset's function of --open into the run directory, unexecuted. Collective."""
     if (opener := spec.opener) is None:
         return
     from mpidl.data.opener.function import write_opener_copy
 
-    protection = choose_protection(config.security.seal_for, context, stored=True)
-    copy = partial(write_opener_copy, opener, Path(config.train.output), protection)
+    protection = choose_protection(seal_for, context, stored=True)
+    copy = partial(write_opener_copy, opener, run, protection)
     context.on_root(retrying(copy), "copying the function of --open")
 
 

@@ -18,13 +18,23 @@ from mpidl.storage import MAGIC
 
 CHECKSUM = "manifest.sha256"
 MAX_BYTES = 256
-_CONTENT = re.compile(rb"([0-9a-f]{64}) [ *]\S+\s*(?:# (\d+) samples\s*)?")
+_CONTENT = re.compile(rb"([0-9a-f]{64}) [ *]manifest\.json\s*(?:# (\d+) samples\s*)?")
 _reported: set[tuple[str, str]] = set()  # a command opens its dataset many times
 
 
 def encode_checksum(name: str, content: bytes, samples: int) -> bytes:
     """Return the content of the checksum file for a manifest with this file name and content."""
     return f"{sha256(content).hexdigest()}  {name}\n# {samples} samples\n".encode()
+
+
+def has_foreign_checksum(folder: Path) -> bool:
+    """Return whether the checksum's file exists with other content, such as a user's own list."""
+    try:
+        with (folder / CHECKSUM).open("rb") as file:
+            head = file.read(MAX_BYTES)
+    except FileNotFoundError:
+        return False
+    return bool(head) and not (head.startswith(MAGIC) or _CONTENT.fullmatch(head))
 
 
 def report_changed(path: Path, stored: bytes, samples: int, place: str = "") -> bool:

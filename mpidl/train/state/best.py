@@ -11,7 +11,7 @@ from mpidl.checkpoint.retention import (
 )
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm.context import Context
-from mpidl.config import Config
+from mpidl.config import TrainConfig
 from mpidl.files.outages import (
     retrying,
 )
@@ -22,8 +22,17 @@ from mpidl.train.state.position import Position
 class BestCheckpoint:
     """Selects best.h5 by the validation score, and by the loss if two scores are equal."""
 
-    def __init__(self, config: Config, context: Context, parts: Parts, files: FileStore) -> None:
-        self.config = config
+    def __init__(
+        self,
+        train: TrainConfig,
+        context: Context,
+        parts: Parts,
+        files: FileStore,
+        *,
+        has_validation: bool,
+    ) -> None:
+        self._train = train
+        self._has_validation = has_validation
         self.context = context
         self.files = files
         self._parts = parts
@@ -67,7 +76,7 @@ class BestCheckpoint:
 
         @retrying
         def link() -> None:
-            if at.best_score is None and not self.config.train.steps:
+            if at.best_score is None and not self._train.steps:
                 return  # without best.h5, commands use the last checkpoint
             is_tied = last.score == at.best_score
             if at.is_better(last.score, at.best_score) or (is_tied and self._wins_tie(last.loss)):
@@ -77,7 +86,7 @@ class BestCheckpoint:
 
     def _is_eligible(self, at: Position, steps: int) -> bool:
         """Check whether a checkpoint at this position may become best.h5."""
-        is_scheduled = self.config.train.validates_at(at.step, steps)
+        is_scheduled = self._train.validates_at(at.step, steps)
         return at.evaluated == at.step and not at.warming and is_scheduled
 
     def _wins_tie(self, loss: float) -> bool:
@@ -86,7 +95,7 @@ class BestCheckpoint:
         On a small validation set the accuracy saturates long before the model has converged. Not
         collective.
         """
-        if not self.config.data.validation:
+        if not self._has_validation:
             return False
         best_loss = ckpt.read_best_score(self.files.folder, lambda loss, metrics: loss)
         return best_loss is not None and loss < best_loss

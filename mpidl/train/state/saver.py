@@ -143,7 +143,9 @@ class Saver:
             self._background,
         )
         self.files.streamed = is_sharded
-        self._best = BestCheckpoint(config, context, parts, self.files)
+        self._best = BestCheckpoint(
+            config.train, context, parts, self.files, has_validation=bool(config.data.validation)
+        )
         self._constants = parts.step.shared.python.constants
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
@@ -239,7 +241,7 @@ class Saver:
                 write_copies(code, output / "code")
 
         self.context.on_root(begin, f"preparing {output}")
-        store_opener(self.spec, config, self.context)
+        store_opener(self.spec, Path(output), config.security.seal_for, self.context)
         stale_snapshots.clear()
 
     # --- resuming ---

@@ -56,7 +56,7 @@ def disturb(seeds, keys, launch=launch_locally, fewest=1):
         dataset = folder / f"{seed}/set"
         Simulation(seed).check_finished(dataset)
         others = {path.name for path in dataset.iterdir() if path.suffix != ".h5"}
-        assert others == {"manifest.json", "writer.bin"}
+        assert others == {"manifest.json", "manifest.sha256", "writer.bin"}
 
 
 def check_disturbed(seed, dataset):

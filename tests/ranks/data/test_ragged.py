@@ -53,6 +53,10 @@ def test_drivers(context, folder, driver, monkeypatch):
         loader = Loader(reader, sampler, context=context)
         for batch in loader.epoch(0):
             assert_samples(reader.fields, batch.arrays, batch.samples)
+        batches = loader.epoch(1)
+        for batch in [next(batches), next(batches)]:  # those of one window stay valid
+            assert_samples(reader.fields, batch.arrays, batch.samples)
+        batches.close()
         loader.close()
 
 

@@ -480,10 +480,11 @@ def test_each_fold_has_its_own_commits_also_after_a_restart(folder, monkeypatch,
                 raise InterruptedError
 
     def run_job():
-        monkeypatch.setattr(hvd.elastic, "_finished", set())
         monkeypatch.setattr(hvd.elastic, "_writers", {})
         for fold in range(3):
-            train(hvd.elastic.TorchState(fold=fold, epoch=0))
+            train(
+                hvd.elastic.TorchState(folder=f"fold-{fold}" if fold else None, fold=fold, epoch=0)
+            )
 
     with pytest.raises(InterruptedError):
         run_job()
@@ -494,9 +495,10 @@ def test_each_fold_has_its_own_commits_also_after_a_restart(folder, monkeypatch,
     assert "warning" in finished and "warning" not in interrupted
 
 
-def test_states_that_share_a_folder_get_a_warning(folder, messages):
-    hvd.elastic.TorchState(folder=folder, epoch=3).commit()
-    state = hvd.elastic.TorchState(folder=folder, epoch=0)
+def test_states_that_share_a_folder_get_a_warning(folder, monkeypatch, messages):
+    monkeypatch.chdir(folder)
+    hvd.elastic.run(lambda state: state.commit())(hvd.elastic.TorchState(epoch=3))
+    state = hvd.elastic.TorchState(epoch=0)
     state.sync()
     assert state.epoch == 3 and "another state" in messages()
     state.commit()
@@ -505,7 +507,7 @@ def test_states_that_share_a_folder_get_a_warning(folder, messages):
     assert "Custom.save" in messages()
 
 
-def test_fp16_compression_delivers_an_overflow_and_recovers():
+def test_fp16_compression_delivers_an_overflow_and_recovers(messages):
     weight = torch.nn.Parameter(torch.ones(100))
     optimizer = torch.optim.SGD([weight])
     hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.fp16, op=hvd.Sum)
@@ -514,6 +516,7 @@ def test_fp16_compression_delivers_an_overflow_and_recovers():
         (weight * gradient).sum().backward()
         optimizer.synchronize()
         assert weight.grad.tolist() == [expected] * 100
+    assert messages().count("float16 overflow") == 1
 
 
 class Rounding(hvd.Compression.none):

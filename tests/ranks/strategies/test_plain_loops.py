@@ -112,6 +112,19 @@ def test_batch_norm_equals_one_rank_in_each_loop_and_in_a_copy(context, warnings
     assert not warnings
 
 
+def test_a_copy_divides_its_auxiliary_loss_too(context):
+    experts = nn.Reshape(4, 8), nn.MixtureOfExperts(3, 8, balance=1.0), nn.Flatten()
+    model, loss = build(*experts, comm=context)
+    copied = train_plainly(0, copy.deepcopy(model), loss, context)
+    assert is_close(copied, train_plainly(0, model, loss, context))
+
+
+def test_a_group_has_its_node_before_its_first_collective(context):
+    comm = context.select(0).comm
+    assert collectives.get_group(comm).node_comm.Get_size() == context.local_size
+    comm.Free()
+
+
 def test_dropout_follows_the_rank_in_the_communicator(context):
     model, _ = build(nn.Dropout(0.5), comm=MPI.COMM_SELF)
     outputs, _ = model.forward(np.ones((1, 8)), train=True)

@@ -32,7 +32,11 @@ def test_a_data_set_is_sealed_opened_and_handed_on(tmp_path: Path, mpidl: Run, k
     status, found, _ = mpidl("seal", folder, "--for", "alice", "--for", "bob")
     assert status == 0 and len(found["sealed"]) == len(before) and found["unchanged"] == 0
     assert all(is_sealed(path) for path in folder.iterdir())
-    assert mpidl("seal", folder, "--for", "alice")[1] == {"sealed": [], "unchanged": len(before)}
+    assert mpidl("seal", folder, "--for", "alice")[1] == {
+        "sealed": [],
+        "unchanged": len(before),
+        "damaged": [],
+    }
     assert len(mpidl("unseal", folder, "--check")[1]["checked"]) == len(before)
     assert mpidl("unseal", folder, "--out", out)[0] == 0
     assert {path.name: path.read_bytes() for path in out.iterdir()} == before

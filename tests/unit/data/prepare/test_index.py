@@ -131,7 +131,7 @@ def test_the_manifest_says_what_is_there(tmp_path: Path, index: Index) -> None:
     exact = X[2:30].astype(np.float64)
     assert statistics.mean == pytest.approx(exact.mean(), rel=1e-12)
     assert statistics.std == pytest.approx(exact.std(), rel=1e-12)
-    assert {path.suffix for path in (tmp_path / "set").iterdir()} <= {".json", ".bin"}
+    assert {path.suffix for path in (tmp_path / "set").iterdir()} <= {".json", ".sha256", ".bin"}
 
 
 def test_statistics_may_be_left_out_or_estimated(tmp_path: Path, index: Index) -> None:

@@ -85,7 +85,7 @@ def test_sources(make_dataset: Any, begin: Any, protocol: str) -> None:
     size = sum(path.stat().st_size for path in folder.glob("*.h5"))
     assert staging.bytes_read == size
     if protocol == "http":
-        assert server.sent == size + (folder / "manifest.json").stat().st_size
+        assert server.sent == size + sum(path.stat().st_size for path in folder.glob("manifest.*"))
         server.shutdown()
         server.server_close()
 

@@ -106,6 +106,14 @@ def test_appending_does_not_silently_adopt_a_changed_manifest(folder, capfd):
     assert CHANGED in capfd.readouterr().err
 
 
+def test_a_users_own_file_of_that_name_is_left_alone(folder, capfd):
+    content = f"{'0' * 64}  shard-00000.h5\n"
+    (folder / "manifest.sha256").write_text(content)
+    read(write(folder, append=True))
+    assert (folder / "manifest.sha256").read_text() == content
+    assert CHANGED not in capfd.readouterr().err
+
+
 def test_a_replaced_array_gives_its_new_values(folder, capfd):
     with h5py.File(folder / "shard-00000.h5", "r+") as file:
         del file["y"]
