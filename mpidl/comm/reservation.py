@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 from weakref import WeakSet
 
 from mpidl.comm import mpi, objects
@@ -68,8 +68,7 @@ def find_reservation(comm: MPITypes.Comm) -> Reservation | None:
     """Return the reservation of a communicator, if it has one."""
     if not (_reservations and _has_attributes(comm)):
         return None
-    reservation: Reservation | None = comm.Get_attr(_keyval())
-    return reservation
+    return cast("Reservation | None", comm.Get_attr(_keyval()))
 
 
 def number_nodes(names: Sequence[int]) -> tuple[int, ...]:

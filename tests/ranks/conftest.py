@@ -30,3 +30,11 @@ def _on_emulated_device(request: pytest.FixtureRequest) -> Iterator[None]:
     with torch.device("cuda", launcher.rank() % mock_torch.DEVICES) as device:
         torch.cuda.set_device(device)
         yield
+
+
+@pytest.fixture
+def fresh_context(context):
+    """A context that is freed: a group with connected GPUs would warn later tests on the CPU."""
+    selected = context.select(0)
+    yield selected
+    selected.comm.Free()

@@ -34,8 +34,8 @@ def test_numpy_arrays(context):
     check_layouts(context, np.array, np.asarray)
 
 
-def test_cupy_arrays(context, gpu_ops):
-    check_layouts(context, gpu_ops.xp.array, lambda array: array.get())
+def test_cupy_arrays(fresh_context, gpu_ops):
+    check_layouts(fresh_context, gpu_ops.xp.array, lambda array: array.get())
 
 
 def test_rows_must_match(context):

@@ -60,7 +60,7 @@ def check_seeds(seeds, ops, job, warnings):
     for seed in seeds:
         warnings.clear()
         expected = train_with_fleet(seed, *draw_model(seed, ops), job)
-        model, loss = draw_model(seed, ops, comm=job if seed % 2 else MPI.COMM_WORLD)
+        model, loss = draw_model(seed, ops, comm=job if seed % 2 else job.comm)
         assert is_close(train_plainly(seed, model, loss, job), expected), (seed, model)
         assert not warnings, seed
         is_equal = is_close(train_plainly(seed, *draw_model(seed, ops), job), expected)
@@ -76,8 +76,8 @@ def test_drawn_models_train_as_with_fleet(context, warnings):
 
 @pytest.mark.ci
 @pytest.mark.ranks(2)
-def test_drawn_models_on_a_gpu(context, warnings, gpu_ops):
-    check_seeds([0, 3], gpu_ops, context, warnings)
+def test_drawn_models_on_a_gpu(fresh_context, warnings, gpu_ops):
+    check_seeds([0, 3], gpu_ops, fresh_context, warnings)
 
 
 @pytest.mark.slow
@@ -90,8 +90,8 @@ def test_many_drawn_models(context, warnings):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.ranks(2)
-def test_many_drawn_models_on_a_gpu(context, warnings, gpu_ops):
-    check_seeds(range(200), gpu_ops, context, warnings)
+def test_many_drawn_models_on_a_gpu(fresh_context, warnings, gpu_ops):
+    check_seeds(range(200), gpu_ops, fresh_context, warnings)
 
 
 def build(*middle, **options):
@@ -142,7 +142,7 @@ def test_saving_averages_local_statistics_and_compares_the_replicas(context, war
     assert ["rank 2 in dense1.bias\n" in text for text in warnings] == [True] * context.is_root
 
 
-def test_prediction_is_split_among_the_ranks(context, file, ops, monkeypatch):
+def test_prediction_is_split_among_the_ranks(context, fresh_context, file, ops, monkeypatch):
     model = mpidl.load_model(mpidl.save_model(file, build()[0], comm=context), ops)
     compute = model._compute_from_fields
     counts = []
@@ -154,10 +154,10 @@ def test_prediction_is_split_among_the_ranks(context, file, ops, monkeypatch):
     monkeypatch.setattr(model, "_compute_from_fields", count_rows)
     for count in (0, 1, 2, 6, 11):
         x = np.random.default_rng(count).normal(size=(count, 8))
-        y = model.predict(ops.to_device(x), comm=MPI.COMM_WORLD)
+        y = model.predict(ops.to_device(x), comm=fresh_context)
         assert counts[-1] <= -(-count // 3) and isinstance(y, ops.xp.ndarray)
         np.testing.assert_allclose(ops.to_host(y), model(x), atol=1e-12, strict=True)
-    assert is_close(model({"x": x}, by_name=True, comm=context)["y"], model(x))
+    assert is_close(model({"x": x}, by_name=True, comm=MPI.COMM_WORLD)["y"], model(x))
     with raises(DataError, match="rank 1 in the input"):
         model.predict(x + (context.rank == 1), comm=context)
     with raises(DataError):
