@@ -241,7 +241,7 @@ class Saver:
                 write_copies(code, output / "code")
 
         self.context.on_root(begin, f"preparing {output}")
-        store_opener(self.spec, Path(output), config.security.seal_for, self.context)
+        store_opener(self.spec, output, config.security.seal_for, self.context)
         stale_snapshots.clear()
 
     # --- resuming ---
