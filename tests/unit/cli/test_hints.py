@@ -34,8 +34,7 @@ def test_a_variable_with_several_strings_per_profile_is_skipped():
 
 def test_a_mistyped_run_is_not_looked_up_on_the_hub(monkeypatch):
     monkeypatch.setattr(hub, "_find_cached", lambda *_: "cache/config.json")
-    assert hub.find_file("runs/typo", "config.json").parts[0] == "cache"
-    Path("runs").mkdir()
+    assert hub.find_file("owner/model", "config.json").parts[0] == "cache"
     assert hub.find_file("runs/typo", "config.json") == Path("runs/typo")
 
 
