@@ -283,7 +283,17 @@ def write_masks():
     return "images/*", {"image": pixels, "mask": classes}
 
 
+def write_molecules():
+    rows = (f"{'C' * n}O,{n + 0.5},{-n - 0.5}\n" for n in range(20))
+    Path("a.csv").write_text("smiles,nm400,nm700\n" + "".join(rows))
+    Path("new.csv").write_text("smiles\nCCO\n")
+    tokens = [[67] * n + [79] + [0] * (119 - n) for n in range(20)]
+    return "a.csv", {"tokens": tokens, "spectrum": np.outer(np.arange(20) + 0.5, [1, -1])}
+
+
+PRETRAINED = "Images for a pretrained module"
 LAYOUTS = {
+    "Strings with several labels": write_molecules,
     "Columns of a grid": write_columns,
     "Mesh blocks": write_blocks,
     "Exodus names": write_exodus,
@@ -296,9 +306,28 @@ LAYOUTS = {
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", [name for name in [*SECTIONS][1:] if name not in WRITERS])
+@pytest.mark.parametrize(
+    "name", [name for name in [*SECTIONS][1:] if name not in (*WRITERS, PRETRAINED)]
+)
 def test_recipe_of_a_layout(name, tmp_path, monkeypatch):
     pytest.importorskip("xarray")
     monkeypatch.chdir(tmp_path)
     files, fields = LAYOUTS[name]()
     check_function(name, files, [], fields)
+
+
+@pytest.mark.ci
+def test_recipe_for_a_pretrained_module(tmp_path, monkeypatch):
+    torch = pytest.importorskip("torch")
+    from PIL import Image
+    from safetensors.torch import save_file
+
+    monkeypatch.chdir(tmp_path)
+    Path("readers.py").write_text(read_recipe(PRETRAINED))
+    Path("net.py").write_text("import torch\ndef Net(): return torch.nn.Conv2d(3, 1, 1, 224)")
+    save_file({"weight": torch.ones(1, 3, 1, 1), "bias": torch.zeros(1)}, "net.safetensors")
+    Image.new("RGB", (9, 7), "red").save("a.png")
+    options = "--weights net.safetensors --open readers.py:normalized --channels-last --out p.npz"
+    assert main(["predict", "net.py:Net", "a.png", *options.split()]) == 0
+    expected = 0.515 / 0.229 - 0.456 / 0.224 - 0.406 / 0.225
+    assert np.load("p.npz")["value"].item() == pytest.approx(expected, rel=1e-5)
