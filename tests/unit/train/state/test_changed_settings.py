@@ -72,7 +72,7 @@ APPLIED = [  # the resumed run ends with another checkpoint, result or best.h5
 REFUSED = [
     *("data.train=other", "data.feature=y", "data.label=x", "data.normalize=field"),
     *("data.robust=true", "data.ramps=4", "data.flag_missing=true", "data.forward_fill=true"),
-    *("task.predict_change=true", "task.linear_path=true", "data.log=true"),
+    *("task.predict_change=true", "task.linear_path=true", "data.log=true", "task.prediction=0"),
     *("data.mean=9", "data.std=9", "data.drop_last=true", "model.name=mlp", "model.channels=[3]"),
     *(
         "model.weights=teacher/checkpoints/best.h5",
