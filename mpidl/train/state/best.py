@@ -29,10 +29,10 @@ class BestCheckpoint:
         parts: Parts,
         files: FileStore,
         *,
-        has_validation: bool,
+        validates: bool,
     ) -> None:
         self._train = train
-        self._has_validation = has_validation
+        self._validates = validates
         self.context = context
         self.files = files
         self._parts = parts
@@ -95,7 +95,7 @@ class BestCheckpoint:
         On a small validation set the accuracy saturates long before the model has converged. Not
         collective.
         """
-        if not self._has_validation:
+        if not self._validates:
             return False
         best_loss = ckpt.read_best_score(self.files.folder, lambda loss, metrics: loss)
         return best_loss is not None and loss < best_loss

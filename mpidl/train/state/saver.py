@@ -143,9 +143,8 @@ class Saver:
             self._background,
         )
         self.files.streamed = is_sharded
-        self._best = BestCheckpoint(
-            config.train, context, parts, self.files, has_validation=bool(config.data.validation)
-        )
+        validates = bool(config.data.validation)
+        self._best = BestCheckpoint(config.train, context, parts, self.files, validates=validates)
         self._constants = parts.step.shared.python.constants
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
