@@ -51,7 +51,7 @@ bench module-step 3600 python scripts/bench/modules/run.py
 bench train-step 3600 bash -c 'steps mlp cnn resnet18 gpt'
 bench kernels-train 3600 python scripts/bench/kernels/architectures.py train
 bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
-bench surrogates 600 python scripts/bench/kernels/surrogates.py
+bench surrogates 1800 python scripts/bench/kernels/surrogates.py
 bench solver-calls 900 bash -c 'scripts/setup.sh compilers >&2 &&
     scripts/setup.sh onnxruntime >&2 && python scripts/bench/solver/calls.py'
 bench sparse 1800 mpirun -n 2 python scripts/bench/collectives/sparse.py

@@ -1,9 +1,9 @@
-"""Time scientists' models in turns with eager PyTorch and ONNX Runtime, on one thread.
+"""Time scientists' models in turns with PyTorch and ONNX Runtime, on one thread.
 
     python scripts/bench/kernels/surrogates.py [--only REGEX] [--rounds N]
 
-Times are medians of CPU time. Each row takes PyTorch's fastest memory layout, and for a Jacobian
-the faster of a loop over the outputs and one batched backward pass.
+Times are medians of CPU time. Each row takes PyTorch's fastest memory layout, eager or compiled. A
+Jacobian is eager, and takes the faster of a loop over the outputs and one batched backward pass.
 """
 
 from __future__ import annotations
@@ -83,12 +83,14 @@ def mpidl_step(case: Case) -> Call:
     return step
 
 
-def torch_step(case: Case, channels_last: bool) -> Call:
+def torch_step(case: Case, channels_last: bool, *, compiles: bool = False) -> Call:
     def convert(array: np.ndarray) -> torch.Tensor:
         tensor = torch.from_numpy(array).movedim(-1, 1)
         return tensor if channels_last else tensor.contiguous()
 
     module = build_torch(case.spec, case.dtype, channels_last=channels_last)
+    if compiles:
+        module = torch.compile(module, dynamic=False)
     optimizer = torch.optim.Adam(module.parameters(), 1e-3, fused=True)
     batches = cycle([(convert(x), convert(y)) for x, y in draw_batches(case)])
 
@@ -105,17 +107,24 @@ def statistics(channels: int) -> tuple[np.ndarray, np.ndarray]:
     return np.linspace(0.1, 0.2, channels), np.linspace(1, 2, channels)
 
 
-def torch_call(case: Case, x: np.ndarray, channels_last: bool, is_batched: bool) -> Call:
+def torch_call(
+    case: Case, x: np.ndarray, channels_last: bool, is_batched: bool, *, compiles: bool = False
+) -> Call:
     """Return a call that takes and returns NumPy arrays in the data's units, as mpidl's does."""
     module = build_torch(case.spec, case.dtype, channels_last=channels_last).requires_grad_(False)
     arrays = *statistics(x.shape[-1]), *statistics(case.spec.outputs)
     mean, std, shift, scale = (torch.from_numpy(array.astype(case.dtype)) for array in arrays)
 
-    def call() -> np.ndarray:
-        inputs = torch.from_numpy(x).requires_grad_(case.work != "predict")
+    def forward(inputs: torch.Tensor) -> torch.Tensor:
         y = (inputs - mean) / std
         y = module(y) if x.ndim == 2 else module(y.movedim(-1, 1)).movedim(1, -1)
-        y = y * scale + shift
+        return y * scale + shift
+
+    function = torch.compile(forward, dynamic=False) if compiles else forward
+
+    def call() -> np.ndarray:
+        inputs = torch.from_numpy(x).requires_grad_(case.work != "predict")
+        y = function(inputs)
         if case.work == "predict":
             return y.numpy()
         if case.work == "gradient":
@@ -148,6 +157,7 @@ def list_contenders(case: Case, folder: Path) -> Iterator[tuple[str, Call]]:
         yield "mpidl", mpidl_step(case)
         for channels_last in layouts:
             yield "PyTorch", torch_step(case, channels_last)
+        yield "PyTorch", torch_step(case, layouts[-1], compiles=True)
         return
     x, _ = draw_samples(case.spec, case.dtype, case.samples)
     model = build_mpidl(case.spec, case.dtype)
@@ -159,6 +169,8 @@ def list_contenders(case: Case, folder: Path) -> Iterator[tuple[str, Call]]:
         yield "PyTorch", torch_call(case, x, channels_last, is_batched=False)
         if case.work == "jacobian":
             yield "PyTorch", torch_call(case, x, channels_last, is_batched=True)
+    if case.work != "jacobian":
+        yield "PyTorch", torch_call(case, x, layouts[-1], is_batched=False, compiles=True)
     if (case.dtype, case.work) == ("float32", "predict"):
         yield "ONNX Runtime", onnx_call(saved, x)
 
@@ -172,6 +184,7 @@ def time_turn(call: Call) -> float:
 
 
 def measure(case: Case, rounds: int) -> dict[str, object]:
+    torch.compiler.reset()
     with tempfile.TemporaryDirectory() as folder:
         names, calls = zip(*list_contenders(case, Path(folder)), strict=True)
         for call, _ in product(calls, range(LATE_STEPS if case.work == LATE else 1)):
