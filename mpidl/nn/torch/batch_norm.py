@@ -31,7 +31,9 @@ from mpidl.nn.torch.norm_names import (
     COPY_MARK,
     find_calling_layer,
     is_weight_of,
+    mark_weights,
     name_whole_parameter,
+    remove_marks,
 )
 from mpidl.patches import private
 from mpidl.patches.batch_norm import (
@@ -472,6 +474,7 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction, path: str = ""
     for name, part in module.named_modules(prefix=path):
         _register(part, reduction)
         vars(part)[COPY_MARK] = name
+    mark_weights(module, path)
     warn_of_scripted_norms(module)
 
 
@@ -490,7 +493,7 @@ def release_batch_norm(module: Any, reduction: NormReduction) -> None:
     for part in module.modules():
         if _registered.get(id(part)) is reduction:
             del _registered[id(part)]
-            vars(part).pop(COPY_MARK, None)
+            remove_marks(part)
     _reductions.discard(reduction)
     _remove_unused_wrappers()
 

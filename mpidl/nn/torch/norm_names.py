@@ -10,6 +10,9 @@ from mpidl.patches.batch_norm import callers
 # A plain attribute of registered modules, which holds their path. Copies inherit it, and
 # `torch.compile` can guard on its presence.
 COPY_MARK = "_has_synchronized_original"
+# An attribute of possible weights, which holds their paths at the time of registration. After
+# `norm.weight = self.gains[task]`, different parameters have the same current path.
+PATHS_MARK = "_registered_paths"
 _USUAL = ("running_mean", "weight")
 
 
@@ -48,19 +51,42 @@ def _find_owner(
     return path, None
 
 
+def mark_weights(module: torch.nn.Module, path: str) -> None:
+    """Record the paths of the parameters that a pass could assign to a batch norm layer."""
+    parts = dict(module.named_modules(prefix=path))
+    shapes = {(p.num_features,) for p in parts.values() if isinstance(p, private.BatchNormBase)}
+    paths: dict[int, list[str]] = {}
+    for prefix, part in parts.items():
+        for name, tensor in part.named_parameters(prefix, recurse=False, remove_duplicate=False):
+            if type(tensor) is torch.nn.Parameter and tensor.shape in shapes:
+                paths.setdefault(id(tensor), []).append(name)
+                vars(tensor)[PATHS_MARK] = ", ".join(paths[id(tensor)])
+
+
+def remove_marks(module: torch.nn.Module) -> None:
+    """Remove the marks of one module and of its direct parameters."""
+    vars(module).pop(COPY_MARK, None)
+    for tensor in module.parameters(recurse=False):
+        vars(tensor).pop(PATHS_MARK, None)
+
+
 def is_weight_of(layer: torch.nn.Module | None, weight: torch.Tensor | None) -> bool:
-    """Return whether `layer` is a batch norm layer, and `weight` its parameter or both are None."""
+    """Return whether `layer` is a batch norm layer, and `weight` is only its own, or None."""
     if weight is not None and not isinstance(weight, torch.nn.Parameter):
         return False
     if not isinstance(layer, private.BatchNormBase):
         return False
-    return private.parameter_table(layer).get("weight") is weight
+    usual = f"{vars(layer).get(COPY_MARK)}.weight".removeprefix(".")
+    is_exclusive = getattr(weight, PATHS_MARK, usual) == usual
+    return is_exclusive and private.parameter_table(layer).get("weight") is weight
 
 
 def name_whole_parameter(weight: torch.Tensor | None) -> str:
     """Return the path of `weight` if it is a parameter of a calling module, or else ""."""
     if not isinstance(weight, torch.nn.Parameter):
         return ""
+    if PATHS_MARK in vars(weight):
+        return str(vars(weight)[PATHS_MARK])
     for module in callers():
         if isinstance(module, torch.nn.Module) and COPY_MARK in vars(module):
             for name, tensor in module.named_parameters(vars(module)[COPY_MARK]):

@@ -13,6 +13,7 @@ from mpidl.collectives.norm_order import SAME_PATH, hash_place
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
 from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
+from mpidl.nn.torch.norm_names import mark_weights
 from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients.tracking import owner_of
@@ -129,3 +130,4 @@ def synchronize_module(module: Any, path: str = "", *, synchronized: bool = True
     for name, layer in module.named_modules(prefix=path):
         if isinstance(layer, SyncBatchNorm):
             layer._synchronize(name)
+    mark_weights(module, path)  # again, since a layer alone knows only one path of its weight

@@ -358,10 +358,21 @@ class Conditional(nn.Module):
         return standardize(x) * gains + self.table[tasks]
 
 
+class Assigning(Conditional):
+    def __init__(self):
+        super().__init__(GAINS["own parameter"])
+        self.norm = nn.BatchNorm1d(3, affine=False)
+        self.norm.weight = self.gains[0]
+
+    def forward(self, x, task):
+        self.norm.weight = self.gains[task]
+        return self.norm(x) + self.table[task]
+
+
 @pytest.mark.parametrize(("first", "order"), [(0, 1), (4, 1), (1, 2)])
-@pytest.mark.parametrize("gain", GAINS)
+@pytest.mark.parametrize("gain", [*GAINS, "assigned to a layer"])
 def test_each_rank_may_pass_another_weight(gain, first, order, reduction):
-    module = Conditional(GAINS[gain]).double()
+    module = (Conditional(GAINS[gain]) if gain in GAINS else Assigning()).double()
     reference = copy.deepcopy(module)
     synchronize_batch_norm(module, reduction)
     x = torch.randn(9, 3, dtype=torch.float64, requires_grad=True)
