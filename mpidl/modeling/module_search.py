@@ -18,6 +18,7 @@ from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.nn import Layer, Model
 from mpidl.nn.frozen import TORCH
+from mpidl.nn.losses.base import Loss
 from mpidl.nn.module_interface import (
     FAILED_PASS,
     OR_STEP,
@@ -32,6 +33,7 @@ from mpidl.nn.specs import has_channels_second, to_torch_order
 from mpidl.task import InputSpec, Task
 from mpidl.task.regression import Regression
 from mpidl.usercode.code import is_code
+from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.module import TorchModule
@@ -296,6 +298,21 @@ def log_interface(task: Task, prediction: int | str | None) -> None:
     if prediction is None:
         text += f", the first output that fits the label; {SETTING} selects another"
     logger.info(text)
+
+
+def warn_of_ignored_outputs(model: Model, loss: Loss) -> None:
+    """Warn of parameters that only affect packed outputs which the tested loss has ignored."""
+    if not (ignored := getattr(loss, "ignored_outputs", None)):
+        return
+    sources = cast("TorchModule", model.layers[0]).output_sources
+    trained = {name for n, names in enumerate(sources) if n not in ignored for name in names}
+    for output, names in zip(find_structure(model.layers[0]).names, sources, strict=False):
+        if idle := sorted(names - trained):
+            logger.warning(
+                f"the loss ignores the output {output}, so the gradient of {list_names(idle)} is "
+                "zero. Unlike in PyTorch, weight decay still applies\n  what to do: use that "
+                "output in the loss, or return it with .detach()"
+            )
 
 
 def note_unpassed_fields(task: Task, config: Config, manifest: Manifest) -> None:

@@ -23,6 +23,7 @@ from mpidl.modeling.custom_loss import (
     read_trial_samples,
 )
 from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.module_search import warn_of_ignored_outputs
 from mpidl.modeling.preprocessing_notes import doubt_logits, warn_of_bounds
 from mpidl.nn import Forward, Loss
 from mpidl.optim import Optimizer
@@ -175,6 +176,8 @@ def _build_loss(
         samples = read_trial_samples(reader, task, shape) if is_read else None
         example = getattr(model.layers[0], "example_outputs", None)
         try_loss(loss, task, shape, reader.fields, samples, example)
+    if context.is_root:
+        warn_of_ignored_outputs(model, loss)
     if loss.is_own and task.spec.target.weights:
         logger.info("data.spatial_weights applies to the metrics, but not to a custom loss")
     if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import DTypeLike, NDArray
+from torch.autograd.graph import Node
 
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.errors import ConfigError, MpidlError
@@ -63,6 +64,7 @@ class TorchLoss(Loss, PythonState):
 
     Attributes:
         trained: The trainable parameters of a loss that is a module, by name.
+        ignored_outputs: The positions of the packed outputs that had no effect in the trial.
     """
 
     targets = "values"  # unused: any kind of targets is accepted
@@ -97,6 +99,8 @@ class TorchLoss(Loss, PythonState):
         # scale of a mean, and makes the weight of a loss without masks exactly its samples.
         self._unit = 1.0
         self._is_trial = False
+        self._nodes: list[Node | None] | None = None  # of the unpacked outputs, in a trial
+        self.ignored_outputs: list[int] = []
         self._is_contiguous = False  # whether the function needs such tensors, as `view` does
 
     def layers(self) -> list[Layer]:
@@ -123,6 +127,7 @@ class TorchLoss(Loss, PythonState):
             call(trial)
         self._intercepts, self._unit = trial._intercepts, trial._unit
         self.depends_on_split = trial.depends_on_split
+        self.ignored_outputs = trial.ignored_outputs
         self._attributes.restore((), self._stored)  # of an object from the user's file
 
     def export_state(self) -> Export:
@@ -230,7 +235,7 @@ class TorchLoss(Loss, PythonState):
         if self.packed:
             if self.transposes_series:
                 targets = transpose_series(targets)
-            unpacked = unpack_outputs(self.packed.structure, outputs)
+            unpacked = unpack_outputs(self.packed.structure, outputs, self._nodes)
             return self.function(unpacked, contiguous_copy(targets))
         if self.transposes_series and outputs.dim() == 3:
             outputs, targets = transpose_series(outputs), transpose_series(targets)
@@ -266,9 +271,12 @@ class TorchLoss(Loss, PythonState):
 
     def _examine(self, x: Any, targets: Any) -> None:
         """Measure the loss's count per sample, and test whether micro-batching changes the loss."""
+        self._nodes = []
         with self._user_code(x, targets):
             value, _, count = self._reduce(x, targets)
             self._reject_other_parameters(value)
+        if used := set(graph_nodes([value])):
+            self.ignored_outputs = [n for n, node in enumerate(self._nodes) if node not in used]
         self._unit = count / len(x) if count and count is not SUM else 1.0
         self.depends_on_split = self.differs_in_parts(x, targets)
         self._intercepts = count is not None or self.depends_on_split

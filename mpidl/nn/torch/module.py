@@ -206,6 +206,7 @@ class TorchModule(Layer, PythonState):
             self._bound = trial.bound
             self.needs_scalars = trial.needs_scalars
             self.example_outputs = trial.example
+            self.output_sources = trial.sources
             self.counts_passes = self._blueprint.ignores_samples
             self.is_reproducible = not self._blueprint.unstable
             self.has_batch_statistics |= trial.has_batch_statistics

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import Node
 
 from mpidl.errors import ConfigError
 from mpidl.nn.module_interface import OR_STEP, OutputStructure
@@ -83,10 +84,18 @@ def _output_error(what: str, remedy: str) -> ConfigError:
     return ConfigError(what, setting="model.name", remedy=f"{remedy}; {OR_STEP}")
 
 
-def unpack_outputs(structure: OutputStructure, rows: Tensor) -> object:
-    """Return packed outputs in the form in which the module has returned them."""
+def unpack_outputs(
+    structure: OutputStructure, rows: Tensor, nodes: list[Node | None] | None = None
+) -> object:
+    """Return packed outputs in the form in which the module has returned them.
+
+    Args:
+        nodes: Receives the autograd node of each output.
+    """
     parts: list[Tensor] = structure.split(rows)
     tensors = [part.clone(memory_format=torch.contiguous_format) for part in parts]
+    if nodes is not None:
+        nodes[:] = [tensor.grad_fn for tensor in tensors]
     if structure.container == "tensor":
         return tensors[0]
     if structure.container == "dict":

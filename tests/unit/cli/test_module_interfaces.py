@@ -219,3 +219,16 @@ def test_exports_compute_the_prediction_and_ask_for_samples(train, command):
     assert runtime.InferenceSession("m.onnx").run(["value"], draw())[0] == expected
     whole = mpidl.load("run").to_torch()
     assert whole(*map(torch.from_numpy, draw().values())).detach().numpy() == expected
+
+
+@pytest.mark.core("self.b(h)")
+@pytest.mark.parametrize("extra", ["self.b(h)", "self.b(h).detach()", "self.a(h).exp()"])
+def test_a_head_that_the_loss_ignores_is_named_or_keeps_its_weights(train, extra):
+    options = "--set optim.weight_decay=5"
+    text = train(f"self.a(h), {extra}", "F.mse_loss(outputs[0][:, 0], y)", options)
+    is_named = "ignores the output 1, so the gradient of b.bias" in text
+    assert is_named == ("ignores the output" in text) == (extra == "self.b(h)")
+    weight = mpidl.load("run").module.b.weight
+    shutil.rmtree("run")
+    assert not main(["train", "run.toml", "--set", "optim.weight_decay=0"])
+    assert is_named != torch.equal(weight, mpidl.load("run").module.b.weight)

@@ -47,7 +47,12 @@ def add_gradient_hook(tensor: Any, hook: Callable[[Any], None]) -> Any:
 
 def graph_nodes(roots: Iterable[Any]) -> Iterator[Any]:
     """Yield each node of the autograd graph that a backward pass from the tensors `roots` runs."""
-    nodes, seen = [root.grad_fn for root in roots], set()
+    return walk_graph([root.grad_fn for root in roots])
+
+
+def walk_graph(starts: Iterable[torch.autograd.graph.Node | None]) -> Iterator[Any]:
+    """Yield the given nodes of an autograd graph, and all that precede them."""
+    nodes, seen = list(starts), set()
     while nodes:
         node = nodes.pop()
         if node is not None and node not in seen:
