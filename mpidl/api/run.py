@@ -180,9 +180,9 @@ class Run:
 
         self._require_module(self.predictor, "Run.module")
         parts = list_outer_parts(self.predictor)
-        if parts and not self._has_warned and not launcher.rank():
+        if parts and not self._has_warned:
             self._has_warned = True
-            logger.warning(
+            logger.shared_warning(
                 f"Run.module lacks {', '.join(parts)}; Run.to_torch() is the whole model"
             )
         return refresh_module(self.predictor.model).eval()

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from mpidl.comm import launcher
 from mpidl.log import logger
 from mpidl.pretrained.model import find_logit_error, find_other_layers, has_experts, unwrap_adapter
 from mpidl.pretrained.processor import IGNORED
@@ -24,9 +23,8 @@ _VERDICTS: dict[tuple[str, str], bool] = {}  # an attribute would count as state
 
 @cache
 def warn_once(message: str) -> None:
-    """Log a warning on the first rank, however often the module is constructed."""
-    if not launcher.rank():
-        logger.warning(message)
+    """Log a warning on one rank, however often the module is constructed."""
+    logger.shared_warning(message)
 
 
 def concatenate_records(

@@ -15,7 +15,6 @@ from typing import Any, Literal
 import msgspec
 import numpy as np
 
-from mpidl.comm import launcher
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.files.decoding import decode_json, decode_tree
@@ -430,8 +429,8 @@ def open_tokenizer(path: Path, *, trust_remote_code: bool = False) -> Any:
     config = read_json_config(path / TOKENIZER_FILES[0])
     wanted = config.get("tokenizer_class") or "of its repository"
     is_replaced = "Tokenizer" in str(config.get("auto_map")) and not trust_remote_code
-    if is_replaced and launcher.rank() == 0:
-        logger.warning(
+    if is_replaced:
+        logger.shared_warning(
             f"{path}: the tokenizer {wanted} is remote code, so {type(tokenizer).__name__} "
             "replaces it, and may give other tokens (see --trust-remote-code)"
         )

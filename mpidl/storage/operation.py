@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from mpidl.comm import launcher
 from mpidl.compat import with_former_names
-from mpidl.errors import SecurityError
+from mpidl.errors import MpidlError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.log import logger
 from mpidl.storage.journal import AuditedCommand, Journal
@@ -26,6 +26,7 @@ from mpidl.storage.sealed import (
 from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:
+    from mpidl.comm.context import Context
     from mpidl.security.policy.policy import Decision
     from mpidl.security.signing.signer import Signer
     from mpidl.security.signing.statement import Statement
@@ -82,18 +83,20 @@ class Access:
         Raises:
             SecurityError: The right is not granted.
         """
-        if self._who is None:
-            return
+        if self._who is not None:
+            self._load_policy(self._who)(right, object)
+
+    def _load_policy(self, who: str) -> Callable[..., Decision]:
         if self._check is None:
             load_extra("cryptography", "asking the policy")
             from mpidl.security.policy.access import open_access
             from mpidl.security.signing.signer import find_folder
 
-            self._check = open_access(find_folder(self._who))
-        self._check(right, object)
+            self._check = open_access(find_folder(who))
+        return self._check
 
     def require_data(self, folder: Path | str) -> None:
-        """Check the permission to read an existing dataset or data file. Call it on rank 0."""
+        """Check the permission to read an existing dataset or data file."""
         if self._who is None:
             return
         if "://" in str(folder):
@@ -246,18 +249,43 @@ class Operation:
         if not self.managed and self.security.enforce_policy:
             self.access.require(right)
 
-    def authorize_data(self, *paths: Path) -> None:
-        """Check the permission to read datasets or data files, and record the access in the audit
-        log.
+    def authorize_data(self, *paths: Path, context: Context | None = None) -> None:
+        """Check the permission to read datasets or data files, and audit the access.
 
-        All code that opens data calls this. Only rank 0 checks, because other nodes may have no
-        keys.
+        All code that opens data calls this. In a command or a run, the first rank checks for all.
+        In a program, each rank may open other data, so each one checks if its node has the keys.
+
+        Args:
+            context: The ranks that open the data together. Their first rank writes the audit
+                record, as the job's rank 0 always does.
         """
         security = self.security
-        if (security.enforce_policy or security.audit.folder) and launcher.rank() == 0:
-            for path in paths:
-                self.access.require_data(path)
+        if not (paths and (security.enforce_policy or security.audit.folder)):
+            return
+        records = launcher.rank() == 0 or (context is not None and context.is_root)
+        if launcher.rank() and (self.managed or not self._has_keys(records=records)):
+            return
+        for path in paths:
+            self.access.require_data(path)
+            if records:
                 self.record("data.opened", path)
+
+    def _has_keys(self, *, records: bool) -> bool:
+        """Return whether this rank can apply the policy and write its records; warn once if not."""
+        key = f"keys, records={records}", self.security
+        if key not in self._cache:
+            self._cache[key] = False
+            try:
+                if self.access.asks:
+                    self.access._load_policy(self.security.identity)
+                if records and self.security.audit.folder:
+                    _open_journal(self.security)
+                self._cache[key] = True
+            except MpidlError as error:
+                logger.shared_warning(
+                    f"the data that this rank opens are neither checked nor audited: {error}"
+                )
+        return bool(self._cache[key])
 
     def authorize_model(self, path: Path, files: Sequence[Path] | None = None) -> None:
         """Check the permission to use a model and audit the use, unless the caller does both."""
@@ -289,16 +317,21 @@ class Operation:
         security = self.security
         if self.managed or not security.audit.folder:
             return
-        if security not in _journals:
-            _journals[security] = Journal.open(security, None)
-        add(AuditedCommand(_journals[security]))
-        _journals[security].sign_head()
+        journal = _open_journal(security)
+        add(AuditedCommand(journal))
+        journal.sign_head()
 
 
 _active: list[Operation] = []
 _journals: dict[SecurityConfig, Journal] = {}  # closed when the process exits
 _PROCESS = Operation()
 _PROCESS._mark = 0
+
+
+def _open_journal(security: SecurityConfig) -> Journal:
+    if security not in _journals:
+        _journals[security] = Journal.open(security, None)
+    return _journals[security]
 
 
 def current_operation() -> Operation:

@@ -12,7 +12,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from mpidl.comm import launcher
 from mpidl.data.admission import open_signed
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
@@ -130,8 +129,8 @@ def find_channel_axes(reader: Reader, choice: bool | Literal["axes"]) -> dict[st
             axes |= {} if named is None else {name: named}
         elif field.shape[-1] <= MAX_CHANNELS and not is_forecast:
             axes[name] = len(field.shape) - 1
-            if is_known and names[-1] in ("time", "y", "x") and launcher.rank() == 0:
-                logger.warning(
+            if is_known and names[-1] in ("time", "y", "x"):
+                logger.shared_warning(
                     f"{name!r} in {reader.folder} is ({', '.join(names)}), but its short last axis "
                     'is moved first as if it held channels; channels_first="axes" follows the names'
                 )

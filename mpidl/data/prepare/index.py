@@ -135,7 +135,6 @@ def index_files(
 
         def save(name: str, manifest: Manifest) -> None:
             (unfinished / name).mkdir(exist_ok=True)
-            current_operation().access.allow_own(unfinished / name)
             save_manifest(unfinished / name, manifest, protection.create_key())
 
         def save_complete(name: str, manifest: Manifest) -> str:
@@ -145,6 +144,7 @@ def index_files(
 
         scans = {}
         for name, split in plan.splits.items():
+            current_operation().access.allow_own(unfinished / name)
             context.on_root(partial(save, name, split.manifest), f"writing {unfinished}")
             scans[name] = _Scan(unfinished / name, split, options, context, progress, own)
         with route_notes(note):

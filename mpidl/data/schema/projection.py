@@ -7,7 +7,6 @@ from functools import lru_cache
 
 import numpy as np
 
-from mpidl.comm import launcher
 from mpidl.log import logger
 
 OF_GRID = " of the grid"  # ends the key of a string or a single number
@@ -43,9 +42,8 @@ def read_grid_mapping(reference: Mapping[str, float | str]) -> GridMapping:
 
 @lru_cache(16)  # several fields and checks find the same difference
 def warn_of_projection(key: str, here: str, there: str, where: str, origin: str) -> None:
-    """Warn on rank 0 that a parameter of the map projection differs."""
-    if not launcher.rank():
-        logger.warning(
-            f"{where} has another map projection: {key.removesuffix(OF_PROJECTION)} is ({here}), "
-            f"but ({there}) in {origin}; unless that is intended, regrid the data"
-        )
+    """Warn that a parameter of the map projection differs."""
+    logger.shared_warning(
+        f"{where} has another map projection: {key.removesuffix(OF_PROJECTION)} is ({here}), "
+        f"but ({there}) in {origin}; unless that is intended, regrid the data"
+    )

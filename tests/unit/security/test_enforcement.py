@@ -10,11 +10,13 @@ import pytest
 
 import mpidl
 from mpidl.cli.main import main
+from mpidl.comm import launcher, mpi
 from mpidl.data.admission import DataAccess
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.security.audit.folder import read_logs
 from mpidl.security.policy.access import sign_policy
 from mpidl.security.signing.trusted import TrustedSigners
+from mpidl.storage.operation import Operation, close_journals
 from mpidl.storage.settings import SecurityConfig
 from tests.unit.security.site import Site, write
 
@@ -209,11 +211,33 @@ def test_quantize_needs_the_right_to_read_its_samples(one_level, capsys):
     assert not Path("small.h5").exists()
 
 
-def test_fit_may_read_its_own_copy_of_granted_samples(one_level):
+@pytest.mark.parametrize("file", ["a.npz", "a.csv"])
+def test_fit_may_read_its_own_copy_of_granted_samples(one_level, file):
+    Path("a.csv").write_text("x,y\n" + "".join(f"{n / 3},{n / 7}\n" for n in range(40)))
     for output in ("runs/first", "runs/second"):
-        mpidl.fit("a.npz", model="mlp", epochs=1, output=output, verbose=False)
+        mpidl.fit(file, "y", model="mlp", epochs=1, output=output, verbose=False)
     with pytest.raises(SecurityError, match="not read"):
         mpidl.fit("data/b.npz", model="mlp", epochs=1, verbose=False)
     (copy,) = Path("runs/data").glob("*/train")
     with pytest.raises(SecurityError, match="not read"):
         mpidl.Reader(copy)
+
+
+@pytest.mark.core
+def test_a_member_without_the_first_rank_is_checked_and_audited(one_level, monkeypatch, capsys):
+    Path("data/train").rename("granted")
+    denied = next(Path("data").glob("*/manifest.json")).parent
+    site, audit = Path("site.toml"), Path("audit").resolve()
+    site.write_text(f'{site.read_text()}\naudit.folder = "{audit}"')
+    monkeypatch.setattr(launcher, "rank", lambda: 1)
+    with Operation():
+        for comm in None, mpi.load().COMM_SELF:
+            mpidl.Reader("granted", comm=comm).close()
+            with pytest.raises(SecurityError, match="not read"):
+                mpidl.Reader(denied, comm=comm)
+    close_journals()
+    assert [one.action for one in read_logs(audit, audit, None).records].count("data.opened") == 1
+    with Operation(SecurityConfig(enforce_policy=True, identity="absent")):
+        for _ in range(2):
+            mpidl.Reader("granted").close()
+    assert capsys.readouterr().err.count("neither checked nor audited") == 1

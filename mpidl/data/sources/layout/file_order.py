@@ -10,7 +10,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from mpidl.comm import launcher
 from mpidl.log import WarningText, logger
 
 
@@ -40,8 +39,8 @@ def _warn_of_hidden(pattern: Path, matches: Sequence[Path]) -> None:
         return folder.startswith(".") and not any(fnmatchcase(folder, part) for part in named)
 
     hidden = [match for match in matches if any(map(is_hidden, match.parts))]
-    if hidden and not launcher.rank():
-        logger.warning(
+    if hidden:
+        logger.shared_warning(
             f"'{pattern}' also reads {len(hidden):,} file(s) in hidden folders, such as "
             f"{min(hidden)}; if they are backups, remove them, or write [!.]* for each folder"
         )
