@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -249,42 +250,35 @@ class Operation:
         if not self.managed and self.security.enforce_policy:
             self.access.require(right)
 
-    def authorize_data(self, *paths: Path, context: Context | None = None) -> None:
+    def authorize_data(self, *paths: Path) -> None:
         """Check the permission to read datasets or data files, and audit the access.
 
         All code that opens data calls this. In a command or a run, the first rank checks for all.
         In a program, each rank may open other data, so each one checks if its node has the keys.
-
-        Args:
-            context: The ranks that open the data together. Their first rank writes the audit
-                record, as the job's rank 0 always does.
+        Only rank 0 writes audit records.
         """
         security = self.security
-        if not (paths and (security.enforce_policy or security.audit.folder)):
-            return
-        records = launcher.rank() == 0 or (context is not None and context.is_root)
-        if launcher.rank() and (self.managed or not self._has_keys(records=records)):
+        if not (security.enforce_policy or security.audit.folder):
             return
         for path in paths:
-            self.access.require_data(path)
-            if records:
+            if launcher.rank() == 0:
+                self.access.require_data(path)
                 self.record("data.opened", path)
+            elif security.enforce_policy and not self.managed:
+                load = partial(self.access._load_policy, security.identity)
+                if self._has_keys("checked against the policy", load):
+                    self.access.require_data(path)
 
-    def _has_keys(self, *, records: bool) -> bool:
-        """Return whether this rank can apply the policy and write its records; warn once if not."""
-        key = f"keys, records={records}", self.security
+    def _has_keys(self, purpose: str, load: Callable[[], object]) -> bool:
+        """Return whether `load` succeeds on this rank, and warn once if it does not."""
+        key = purpose, self.security
         if key not in self._cache:
-            self._cache[key] = False
             try:
-                if self.access.asks:
-                    self.access._load_policy(self.security.identity)
-                if records and self.security.audit.folder:
-                    _open_journal(self.security)
+                load()
                 self._cache[key] = True
             except MpidlError as error:
-                logger.shared_warning(
-                    f"the data that this rank opens are neither checked nor audited: {error}"
-                )
+                logger.shared_warning(f"the data that this rank opens are not {purpose}: {error}")
+                self._cache[key] = False
         return bool(self._cache[key])
 
     def authorize_model(self, path: Path, files: Sequence[Path] | None = None) -> None:
@@ -337,6 +331,18 @@ def _open_journal(security: SecurityConfig) -> Journal:
 def current_operation() -> Operation:
     """Return the innermost active `Operation`, or else the process-wide default operation."""
     return _active[-1] if _active else _PROCESS
+
+
+def authorize_dataset(folder: Path, context: Context | None) -> None:
+    """Call `Operation.authorize_data`, and also audit the access of a subset of the job's ranks."""
+    operation = current_operation()
+    operation.authorize_data(folder)
+    security = operation.security
+    if operation.managed or not security.audit.folder:
+        return
+    leads_subset = context is not None and context.is_root and launcher.rank() != 0
+    if leads_subset and operation._has_keys("audited", partial(_open_journal, security)):
+        operation.record("data.opened", folder)
 
 
 @atexit.register

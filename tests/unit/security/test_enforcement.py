@@ -240,4 +240,4 @@ def test_a_member_without_the_first_rank_is_checked_and_audited(one_level, monke
     with Operation(SecurityConfig(enforce_policy=True, identity="absent")):
         for _ in range(2):
             mpidl.Reader("granted").close()
-    assert capsys.readouterr().err.count("neither checked nor audited") == 1
+    assert capsys.readouterr().err.count("not checked against the policy") == 1

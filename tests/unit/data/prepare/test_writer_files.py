@@ -115,7 +115,7 @@ def test_the_audit_log_and_the_supervisor_see_only_changes(monkeypatch, capfd):
     write("a")
     write("aca", overwrite=True)
     assert events == ["data.written"] * 2
-    monkeypatch.setattr(Operation, "authorize_data", lambda *_, **__: events.append("opened"))
+    monkeypatch.setattr(Operation, "authorize_data", lambda _, path: events.append("opened"))
     monkeypatch.setattr(store, "tally_shard", fail)  # its state has the statistics
     for calls, expected in [
         ("", []),
