@@ -12,6 +12,7 @@
 | docs/evidence/tables.md | scripts/published.py |
 | docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
 | docs/architecture.md | the docstrings of the packages; their order in pyproject.toml |
+| README.md | docs/evidence/tables.md, by scripts/speed_table.py |
 | kernels/README.md | mpidl.backend.table |
 
 The text between two markers of a page is replaced.
@@ -41,6 +42,7 @@ sys.path.append(str(Path(__file__).parent.parent))  # for the declared interface
 import api_reference
 import msgspec
 import published
+import speed_table
 from metric_meanings import MEANINGS
 
 from mpidl.backend.table import KERNELS
@@ -78,6 +80,7 @@ PAGES = (
     REFERENCE / "api.md",
     REFERENCE / "api" / "deprecated.md",
     ROOT / "docs" / "architecture.md",
+    ROOT / "README.md",
     ROOT / "kernels" / "README.md",
 )
 BLOCK = re.compile(r"(<!-- begin (\w+) -->\n).*?(<!-- end \2 -->)", re.DOTALL)
@@ -145,6 +148,7 @@ def tables() -> dict[str, str]:
         "kernels": kernels(),
         "api": api_reference.index(),
         "accuracy": published.summary(),
+        "speed": speed_table.summarize(ROOT),
     }
 
 

@@ -86,7 +86,7 @@ if scripts/netns/cluster.sh possible; then
 fi
 bench straggler 900 mpirun -n 4 python scripts/bench/strategies/straggler.py
 bench recipes 1800 mpirun -n 8 python scripts/bench/strategies/recipes.py
-bench checkpoint 600 mpirun -n 2 python scripts/bench/data/checkpoint.py write
+bench checkpoint 600 mpirun -n 2 python scripts/bench/data/checkpoint.py write read
 bench tensor 300 mpirun -n 2 python scripts/bench/step/tensor.py
 bench bubble 100 mpirun -n 4 python scripts/bench/step/bubble.py
 bench serve 900 python scripts/bench/serving/serve.py
@@ -122,6 +122,7 @@ for name in "$@"; do
 done
 python scripts/bench/page.py "$printed"
 python scripts/bench/plots.py
+python scripts/document.py  # the README's table
 if [ "${#missing[@]}" != 0 ]; then
     printf 'no figures are written of %s\n' "${missing[@]}"
     exit 1

@@ -3,7 +3,7 @@
     mpirun -n 2 python scripts/bench/collectives/sparse.py
 
 Prints the mean milliseconds per step of 1,024 ratings with plain SGD, as the median of the rounds,
-and the median and range of the rounds' speedups. The PyTorch loops slice tensors in memory, whereas
+and their quotient with its range in the rounds. The PyTorch loops slice tensors in memory, whereas
 mpidl also runs its loader and metrics.
 """
 
@@ -78,7 +78,7 @@ def train_mpidl(strategy: str, net: Factors, pairs: Tensor, ratings: Tensor) -> 
         test=None,
         verbose=False,
         sync={"strategy": strategy},
-        defaults="0.12",
+        defaults="0.13",
         optim={"name": "sgd", "lr": RATE, "momentum": 0, "weight_decay": 0, "nesterov": False},
     )
 
@@ -93,7 +93,7 @@ def print_table(sizes: list[int], seconds: dict[tuple[int, str], list[float]]) -
             speedups = peer_ms / mpidl_ms
             print(
                 f"| {rows:,} | `{strategy}` | {peer} | {np.median(peer_ms):.2f} "
-                f"| {np.median(mpidl_ms):.2f} | {np.median(speedups):.2f} "
+                f"| {np.median(mpidl_ms):.2f} | {np.median(peer_ms) / np.median(mpidl_ms):.2f} "
                 f"({speedups.min():.2f} to {speedups.max():.2f}) |"
             )
 

@@ -3,6 +3,7 @@
 Contenders alternate in one run; medians over rounds:
   write   a checkpoint that the run waits for, beside `dd conv=fsync` of as many bytes to the same
           disk, and beside torch.save with fsync where PyTorch is installed
+  read    that checkpoint from the page cache on one rank, beside torch.load with and without mmap
   steps   training with a checkpoint every 100 steps, in the background and not, beside training
           without any
   memory  zero, stage 3: how much more memory than before a rank needs at its peak, in saving and in
@@ -19,6 +20,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -84,7 +86,28 @@ def bench_write(context: Context, folder: Path, mib: int, rounds: int) -> Figure
                     os.fsync(file.fileno())
 
         contenders["torch.save"] = torch_save
-    found = median_seconds(context, rounds, contenders)
+    return compare_rates(mib, median_seconds(context, rounds, contenders))
+
+
+def bench_read(context: Context, folder: Path, mib: int, rounds: int) -> Figures:
+    """Read the files of `bench_write` into memory."""
+    import torch
+
+    if not (folder / "torch").exists():
+        bench_write(context, folder, mib, 1)
+    path = ckpt.list_checkpoints(folder / "mpidl")[0]
+    load = partial(torch.load, folder / "torch", weights_only=True)
+    contenders: dict[str, Callable[[], object]] = {
+        "mpidl": lambda: context.is_root and ckpt.read_checkpoint(path),
+        "torch.load": lambda: context.is_root and load(),
+        "torch.load with mmap": lambda: context.is_root and load(mmap=True)["parameters"].clone(),
+    }
+    median_seconds(context, 1, contenders)  # fills the page cache
+    return compare_rates(mib, median_seconds(context, rounds, contenders))
+
+
+def compare_rates(mib: int, found: dict[str, float]) -> Figures:
+    """Return the MiB/s and mpidl's speedups, given each contender's seconds."""
     speeds: Figures = {f"{name} MiB/s": mib / seconds for name, seconds in found.items()}
     peers = [name for name in found if name != "mpidl"]
     return speeds | {f"speedup over {name}": found[name] / found["mpidl"] for name in peers}
@@ -205,6 +228,7 @@ def main() -> None:
     make_data(context, folder)
     run = {
         "write": lambda: bench_write(context, folder, args.mib, args.rounds),
+        "read": lambda: bench_read(context, folder, args.mib, args.rounds),
         "steps": lambda: bench_steps(context, folder, args.rounds),
         "memory": lambda: bench_memory(context, folder),
     }

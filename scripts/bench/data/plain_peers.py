@@ -79,9 +79,10 @@ def compare(title: str, contenders: Sequence[Action], prepare: Action = bool) ->
             contender()
             seconds[row, number] = time.perf_counter() - start
     peer, ours = Path("raw.npy").stat().st_size / 2**20 / seconds[:, 1:]
-    low, median, high = np.quantile(ours / peer, [0, 0.5, 1])
+    low, high = np.quantile(ours / peer, [0, 1])
+    speedup = np.median(ours) / np.median(peer)
     rates = f"{np.median(peer):,.0f} | {np.median(ours):,.0f}"
-    print(f"| {title} | {rates} | {median:.2f} ({low:.2f} to {high:.2f}) |", flush=True)
+    print(f"| {title} | {rates} | {speedup:.2f} ({low:.2f} to {high:.2f}) |", flush=True)
 
 
 def read_memmap(batch: int) -> None:

@@ -200,8 +200,9 @@ def compare(title: str, workload: Workload) -> None:
             rates[row, number] = measure(write, batch, steps)
     for row, name in enumerate(writers):
         cells = [f"{rate:,.{int(rate < 10)}f}" for rate in np.median(rates[row], axis=0)]
-        low, median, high = np.quantile(rates[row, :, 0] / rates[0, :, 0], [0, 0.5, 1])
-        cells.append(f"{median:.2f} ({low:.2f} to {high:.2f})" if row else "1")
+        low, high = np.quantile(rates[row, :, 0] / rates[0, :, 0], [0, 1])
+        speedup = np.median(rates[row, :, 0]) / np.median(rates[0, :, 0])
+        cells.append(f"{speedup:.2f} ({low:.2f} to {high:.2f})" if row else "1")
         report(f"| {'' if row else title} | {name} | {' | '.join(cells)} |")
 
 

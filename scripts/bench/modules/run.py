@@ -3,8 +3,8 @@
     python scripts/bench/modules/run.py [hogwild mlp cnn gpt potential diffusion lora]
 
 All contenders of a row are started, and then take turns; the others' ranks are stopped or asleep.
-A time is the mean over the steps of a turn, without the first. A speedup is the median of the
-ratios in the rounds, against PyTorch's faster memory format.
+A time is the mean over the steps of a turn, without the first. A speedup is the quotient of the
+median times, against PyTorch's faster memory format.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ticks import COUNT, PID, SAMPLES, TIMES, open_cells
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[2] / "examples"
-NEWEST, EARLIER = "0.12", "0.11"
+NEWEST, EARLIER = "0.13", "0.11"
 COLUMNS = (
     "model",
     "samples per rank",
@@ -140,7 +140,7 @@ def summarize(name: str, times: dict[str, list[float]]) -> list[str]:
     def speedup(mode: str, baseline: str) -> str:
         if not (fastest(mode) and fastest(baseline)):
             return ""
-        return f"{median(np.divide(fastest(baseline), fastest(mode))):.2f}"
+        return f"{median(fastest(baseline)) / median(fastest(mode)):.2f}"
 
     ratios = np.divide(fastest("eager"), times[NEWEST])
     return [

@@ -121,11 +121,12 @@ def compare(ours: Turn, peer: Turn, x: np.ndarray, rounds: int) -> dict[str, obj
     turns = [(ours(x), peer(x)) for _ in range(rounds)]
     np.testing.assert_allclose(*(outputs for _, outputs in turns[0]), atol=1e-4)
     times = 1e6 * np.array([[seconds for seconds, _ in pair] for pair in turns]).T
-    low, median, high = np.quantile(times[1] / times[0], [0, 0.5, 1])
+    low, high = np.quantile(times[1] / times[0], [0, 1])
+    speedup = np.median(times[1]) / np.median(times[0])
     return {
         "mpidl, µs": float(np.median(times[0])),
         "ONNX Runtime, µs": float(np.median(times[1])),
-        "speedup": f"{median:.2f} ({low:.2f} to {high:.2f})",
+        "speedup": f"{speedup:.2f} ({low:.2f} to {high:.2f})",
     }
 
 

@@ -154,7 +154,7 @@ def report(
     """Medians, and how much faster tensor parallelism is than the others."""
     ours, found = times["tensor parallel"], {}
     for name, seconds in times.items():
-        ratio = statistics.median(a / b for a, b in zip(seconds, ours, strict=True))
+        ratio = statistics.median(seconds) / statistics.median(ours)
         found[name] = {
             "ms": 1e3 * statistics.median(seconds),
             "tokens/s": args.batch * args.tokens / statistics.median(seconds),

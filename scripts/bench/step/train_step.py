@@ -334,8 +334,7 @@ def main() -> None:
     gap = measure_gap(contenders, batches, context, 4 if args.quick else 50)
     steps = 5 if args.model in ("mlp", "cnn") else 1
     times = measure_times(contenders, batches, context, args.seconds, steps)
-    ratios = [theirs / own for own, theirs in zip(times["ours"], times["peer"], strict=True)]
-    ours = statistics.median(times["ours"])
+    ours, theirs = statistics.median(times["ours"]), statistics.median(times["peer"])
     matmuls = plain_matmuls(model.ops)
     rounds = measure_times(matmuls, batches, context, args.seconds / 6, 1)
     rates = sgemm_rates({key: statistics.median(values) for key, values in rounds.items()})
@@ -345,10 +344,10 @@ def main() -> None:
         "batch": batch,
         "backend": model.ops.describe(),
         "ours_ms": ours,
-        "peer_ms": statistics.median(times["peer"]),
+        "peer_ms": theirs,
         "peer_configuration": configuration,
-        "ratio": statistics.median(ratios),
-        "rounds": len(ratios),
+        "ratio": theirs / ours,
+        "rounds": len(times["ours"]),
         "roofline_fraction": 1e-6 * flops / ours / max(rates.values()),
         "sgemm": rates,
         "peak_mib": memory["ours"],

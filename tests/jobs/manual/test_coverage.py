@@ -67,7 +67,7 @@ def test_shown_output_may_differ_only_in_numbers_and_line_breaks() -> None:
 
 
 def test_declared_block_must_be_used(terminal: Terminal) -> None:
-    @checks("README.md", block="mpidl init")
+    @checks("README.md", block="mpidl export")
     def test(terminal: Terminal, block: Block) -> None:
         pass
 

@@ -109,7 +109,7 @@ def custom_step(terminal):
 
 def readme(terminal):
     routes.copy_files(terminal)
-    return run_until_training(terminal, find_block("README.md", "mpidl init"))
+    return run_until_training(terminal, find_block("examples/README.md", "mpidl init"))
 
 
 def net(terminal):

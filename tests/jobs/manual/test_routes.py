@@ -99,8 +99,8 @@ def test_exports_equal_predict_without_mpidl(terminal, whole, export, plain):
     terminal.python(plain, EQUAL_TO_PREDICT)
 
 
-@shows("README.md", "predictions written")
-@checks("README.md", commands="mpidl init")
+@shows("examples/README.md", "predictions written")
+@checks("examples/README.md", commands="mpidl init")
 def test_data(terminal, commands):
     copy_files(terminal)
     assert "warning" not in terminal.run(commands)

@@ -76,3 +76,9 @@ def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
     *_, exact, learned = re.findall(r"temperature ([\d.]+) K, at most (\d+)", output)
     assert abs(float(learned[0]) - float(exact[0])) < 2
     assert int(learned[1]) <= int(exact[1]) + 1  # a wrong tangent would converge only linearly
+
+
+@checks("README.md", commands="-DSURROGATE")
+def test_the_readme_has_the_commands_of_the_round_trip(terminal, commands):
+    script = iter((ROOT / "examples/radiation/round_trip.sh").read_text().splitlines())
+    assert all(line in script for line in terminal.text(commands).splitlines())  # in this order
