@@ -248,6 +248,19 @@ def _read_runs(reader: Reader, origins: SampleOrigins | None) -> Iterator[tuple[
                 yield name, values.astype(np.int64)
 
 
+def _list_window_rows(reader: Reader, origins: SampleOrigins | None, firsts: Indices) -> list[int]:
+    """Return the source numbers from each window's start to its label; [] if they are unknown."""
+    series = (reader.manifest.plan or OPEN).series or SeriesPlan()
+    if origins is None or series.thinning:
+        return []
+    if (np.diff(origins.numbers.take(_spread(0, len(reader), MAX_SEARCHED))) <= 0).any():
+        return []  # the source is in another order, so the rows of a window may be scattered
+    windows = [field.reference or {} for field in reader.manifest.fields.values() if is_cut(field)]
+    span = max(int(window["frames"]) + int(window.get("ahead", 0)) for window in windows)
+    stops = np.minimum(firsts + span, np.append(firsts[1:], firsts[-1] + span))
+    return [row for first, stop in zip(firsts, stops, strict=True) for row in range(first, stop)]
+
+
 def _advise_omitting(reader: Reader, outliers: Indices) -> str:
     origins = find_origins(reader)
     numbers = outliers if origins is None else origins.numbers.take(outliers)
@@ -255,14 +268,15 @@ def _advise_omitting(reader: Reader, outliers: Indices) -> str:
         folders = {origins.blocks.file(block) for block in origins.blocks.locate(numbers).blocks}
         if all(Path(folder, NAME).exists() for folder in folders):
             return f"repeat 'mpidl index' or 'mpidl shard' without {', '.join(sorted(folders))}"
-    option = write_omission("--isel", "sample", numbers.tolist())
     series = (reader.manifest.plan or OPEN).series or SeriesPlan()
     has_windows = any(map(is_cut, reader.manifest.fields.values()))
+    omitted = _list_window_rows(reader, origins, numbers) if has_windows else numbers.tolist()
+    option = write_omission("--isel", "sample", omitted) if omitted else ""
     for name, values in _read_runs(reader, origins):
         if has_windows and not (series.within or name in series.by):
             return f"first separate the runs with {write_option('--read', name, 'series')}"
         option = write_omission("--sel", name, values[outliers].tolist())
         break
-    if option.count(",") > MAX_OMITTED_RANGES:
+    if not option or option.count(",") > MAX_OMITTED_RANGES:
         return "omit it with --sel of 'mpidl index' or 'mpidl shard'"
     return f"omit it by passing {option} to 'mpidl index' or 'mpidl shard'"

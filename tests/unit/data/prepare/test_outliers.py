@@ -151,3 +151,40 @@ def test_sound_values_are_not_taken_for_a_divergence(kind, expected):
     text = list_warnings("flow")
     assert expected in text and bool(text) == bool(expected) == ('data.log = ["u"]' in text)
     assert not ("heavy tail" in text and "omit" in text)
+
+
+@pytest.mark.parametrize(
+    ("layout", "options", "has_positions"),
+    [
+        ("rising", "--ahead 1", True),
+        ("rising", "--ahead 3 --split 0.8,0.2", True),
+        ("rising", "--ahead 2 --stride 3", True),
+        ("falling", "--ahead 1", False),
+        ("interleaved", "--ahead 1 --read site=series", False),
+        ("trajectories", "--ahead 1", True),
+        ("trajectories", "--ahead 1 --split 0.9,0.1", True),
+    ],
+)
+def test_the_remedy_for_windows_omits_the_large_step(layout, options, has_positions):
+    u, rows = np.random.default_rng(0).normal(size=400), np.arange(400)
+    u[209] = 1e6
+    if layout == "trajectories":
+        with ShardWriter("flow") as writer:
+            writer.append(u=u.reshape(20, 20, 1))
+        source, label = "flow --axes sample,time,x", "u"
+    else:
+        times = {"rising": rows, "falling": -rows, "interleaved": rows // 2}[layout]
+        sites = "ab" if layout == "interleaved" else "aa"
+        lines = [f"{times[row]},{sites[row % 2]},{u[row]},{np.sin(row)}" for row in rows]
+        Path("flow.csv").write_text("\n".join(["t,site,u,v", *lines]))
+        source, label = "flow.csv --read t=time", "label"
+    feature = "u" if label == "u" else "v"
+    line = f"shard {source} --feature {feature} --label u --frames 4 {options}"
+    split = "/train" if "--split" in options else ""
+    assert main(f"{line} --out all".split()) == 0
+    with Reader(f"all{split}") as reader:
+        (text,) = list_scale_warnings(reader, [label])
+    assert ("--isel sample" in text) == has_positions, text
+    if has_positions:
+        assert main(f"{line} {find_selections(text)} --out rest".split()) == 0
+        assert all(values.max() < 10 for values in read_dataset(f"rest{split}")[0].values())
