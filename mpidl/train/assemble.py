@@ -64,7 +64,7 @@ from mpidl.modeling.matching import (
 from mpidl.modeling.module_search import InterfaceSearch, log_interface, note_unpassed_fields
 from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.modeling.size_notes import note_size_limits
-from mpidl.modeling.units import warn_of_unresolved_labels
+from mpidl.modeling.units import warn_of_amplified_rounding, warn_of_unresolved_labels
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model
 from mpidl.sync import AnyStrategy, RunInfo
@@ -522,6 +522,7 @@ def _match_task_and_model(
     note_size_limits(
         task.spec, reader.manifest, by_channel=by_channel, has_held_out=bool(config.data.held_out)
     )
+    warn_of_amplified_rounding(task)
     warn_of_unresolved_labels(task, model, 'set train.precision = "float64"')
     names = [n for n in task.spec.field_names if reader.fields[n].dtype in ("float16", "float32")]
     if names and model.parameters.dtype == "float64":

@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.axes import channels_of, find_level_axes
+from mpidl.data.schema.axes import MAP_AXES, channels_of, find_level_axes
 from mpidl.data.schema.field import (
     MAX_CLASSES,
     Field,
@@ -473,14 +473,18 @@ def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
     """Warn if values are so large, relative to their spread, that their dtype quantizes them."""
     if np.dtype(field.dtype).kind != "f":
         return
-    columns = field.columns if statistics.channel_means else ()
-    means = np.array(statistics.channel_means or [statistics.mean])
-    stds = np.array(statistics.channel_stds or [statistics.std])
+    ends_in_space = field.axis_names and field.axis_names[-1] in MAP_AXES
+    by_channel = bool(statistics.channel_means) and not ends_in_space
+    columns = field.columns if by_channel else ()
+    means = np.array(statistics.channel_means if by_channel else [statistics.mean])
+    stds = np.array(statistics.channel_stds if by_channel else [statistics.std])
     steps = np.spacing(np.abs(means).astype(field.dtype)).astype(np.float64)
     # The second condition skips constant channels, whose std is only float64 rounding error
     for channel in np.flatnonzero((steps > 0.01 * stds) & (stds > 0.001 * steps))[:3]:
         column = columns[channel] if columns else ""
         which = f"column {column!r}" if columns else repr(name)
+        if len(means) > 1 and not columns:
+            which = f"channel {channel} of {name!r}"
         logger.info(
             f"{which} has values about {means[channel]:.9g} that differ by "
             f"{stds[channel]:.2g}, but {field.dtype} rounds them to steps of {steps[channel]:.2g}: "

@@ -20,7 +20,12 @@ from mpidl.modeling.fields.levels import read_manifest_levels
 from mpidl.modeling.handbuilt import fields
 from mpidl.modeling.handbuilt.fields import FieldScales
 from mpidl.modeling.transforms.log import NOTHING_WIDE, fit_logs
-from mpidl.modeling.units import RawBatch, UnitConverter, warn_of_unresolved_labels
+from mpidl.modeling.units import (
+    RawBatch,
+    UnitConverter,
+    warn_of_amplified_rounding,
+    warn_of_unresolved_labels,
+)
 from mpidl.nn import Loss, Model
 from mpidl.nn.specs import Shape
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task
@@ -74,6 +79,7 @@ class Normalization:
     def _bind(self, model: Model, spec: InputSpec) -> None:
         kind = TASKS[spec.task]
         self._units = UnitConverter(kind(kind.Options(), spec), model)
+        warn_of_amplified_rounding(self._units.task)
         warn_of_unresolved_labels(self._units.task, model, "build the Model with dtype=np.float64")
 
     @classmethod

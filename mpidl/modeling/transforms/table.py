@@ -8,14 +8,19 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.config import DataConfig
+from mpidl.config import Config
+from mpidl.config.defaults import has_default
 from mpidl.data.schema.field import Arrays
 from mpidl.task import InputSpec
 from mpidl.task.transforms import RAMP_HEIGHT, TableEncoding
 
+MIN_RELATIVE_WIDTH = 1e-3  # of a range between two quantiles
 
-def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncoding:
+
+def fit_table(spec: InputSpec, arrays: Arrays, config: Config) -> TableEncoding:
     """Return the encoding that `data.robust`, `data.flag_missing` and `data.ramps` request."""
+    data = config.data
+    merges = has_default(config.defaults, "merged_quantiles")
     rows, is_missing = spec.join_columns(arrays)
     center = np.concatenate([np.resize(f.mean, math.prod(f.shape)) for f in spec.features])
     spread = np.concatenate([np.resize(f.std, math.prod(f.shape)) for f in spec.features])
@@ -24,11 +29,16 @@ def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncodin
         known = rows[~is_missing[:, column], column]
         if not len(known) or np.isin(known, (known.min(), known.max())).all():
             continue  # one-hot columns and other flags have no tails
+        std = float(known.std())
         if data.robust:
             low, center[column], high = np.quantile(known, (0.25, 0.5, 0.75))
-            spread[column] = high - low or known.std()
+            is_narrow = low == high or (merges and _is_plateau(low, high, std))
+            spread[column] = std if is_narrow else high - low
         if data.ramps and data.ramps != "auto":
-            for low, high in pairwise(_find_edges(known - center[column], data.ramps).tolist()):
+            edges = _find_edges(known - center[column], data.ramps).tolist()
+            if merges:
+                edges = _merge_edges(edges, center[column], std)
+            for low, high in pairwise(edges):
                 ramps.append((column, (low + high) / 2, RAMP_HEIGHT / (high - low)))
     flagged = np.flatnonzero(is_missing.any(axis=0) & bool(data.flag_missing))
     return TableEncoding(
@@ -38,6 +48,23 @@ def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncodin
         flagged=tuple(flagged.tolist()),
         ramps=tuple(ramps),
     )
+
+
+def _is_plateau(low: float, high: float, std: float) -> bool:
+    """Return whether stretching a range to unit width would amplify the input's rounding errors.
+
+    Both limits are needed: narrow ranges are meaningful near 0, and in a column with an offset.
+    """
+    return high - low < MIN_RELATIVE_WIDTH * min(std, max(abs(low), abs(high)))
+
+
+def _merge_edges(edges: list[float], center: float, std: float) -> list[float]:
+    """Keep only the first edge on each plateau. The edges are relative to `center`."""
+    kept = edges[:1]
+    for edge in edges[1:]:
+        if not _is_plateau(center + kept[-1], center + edge, std):
+            kept.append(edge)
+    return kept
 
 
 def _find_edges(known: NDArray[np.float64], bins: int) -> NDArray[np.float64]:
