@@ -443,6 +443,7 @@ def test_only_a_script_that_resumes_itself_runs_again(begin, status, saved, stan
     done = start(stand_ins)
     assert done.returncode == 0 and (stand_ins / "calls").exists() == bool(begin), done.stderr
     if begin:
+        assert "resumes from its own" in done.stderr and "not stopped in time" not in done.stderr
         done = start(stand_ins)
         assert done.returncode == status and ("from 3" in done.stdout) == (not status), done.stderr
     assert ("--checkpoints" in done.stderr) == (status != 0)
