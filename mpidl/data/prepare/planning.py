@@ -21,7 +21,12 @@ from mpidl.data.formats.merging import pair_sources
 from mpidl.data.prepare.dated import find_thinning, select_samples
 from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
-from mpidl.data.prepare.run_warnings import warn_of_snapshots, warn_of_trimming, warn_of_windows
+from mpidl.data.prepare.run_warnings import (
+    warn_of_counted_steps,
+    warn_of_snapshots,
+    warn_of_trimming,
+    warn_of_windows,
+)
 from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
@@ -261,7 +266,7 @@ class _Planner:
         with together(context, "selecting the samples"):
             steps = self.as_steps(source)
             is_kept = select_samples(steps, picks, self.where)
-            notes: list[str] = [*warn_of_trimming(steps)]
+            notes: list[str] = [*warn_of_trimming(steps), *warn_of_counted_steps(source, steps)]
         if not self._choice.skip_empty:
             return is_kept, notes
         numbers = np.flatnonzero(is_kept)

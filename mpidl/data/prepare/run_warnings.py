@@ -165,3 +165,16 @@ def warn_of_trimming(steps: Source) -> Iterator[WarningText]:
                     f"only {trimmed:,} of them; to trim each run, select by value with "
                     f"--sel {pick.dimension}=FROM:TO"
                 )
+
+
+def warn_of_counted_steps(source: Source, steps: Source) -> Iterator[WarningText]:
+    """Warn if a selection of samples applies to the time steps of trajectories instead."""
+    length = steps.samples // max(source.samples, 1)
+    for pick in (source.plan or OPEN).picks:
+        if pick.dimension == "sample" and not pick.length and steps.samples != source.samples:
+            yield WarningText(
+                f"with --frames, {pick.written} counts the {steps.samples:,} time steps, not the "
+                f"{source.samples:,} trajectories\n  what to do: to select trajectories, give the "
+                f"ranges of their steps; with {length} steps each, the second is "
+                f"--isel sample={length}:{2 * length}"
+            )

@@ -137,7 +137,9 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     if fits_table:
         batches = [arrays for _, arrays in _read_batches(task, training)]
         arrays = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
-        transforms = replace(transforms, table=fit_table(task.spec, arrays, config))
+        merges = has_default(config.defaults, "merged_quantiles")
+        table = fit_table(task.spec, arrays, config.data, merges=merges)
+        transforms = replace(transforms, table=table)
     if fits_skip:
         task = task.with_transforms(transforms)
         _check_settings(config, task, training.manifest)  # there may be more inputs now

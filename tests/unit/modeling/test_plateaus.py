@@ -16,14 +16,16 @@ def fit(x, y, defaults="0.13", **data):
     return mpidl.fit(x, y, model="mlp", data=data, epochs=1, verbose=False, defaults=defaults)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("data", [{"ramps": 16}, {"robust": True}])
 @pytest.mark.parametrize("defaults", ["0.12", "0.13"])
-def test_rounding_an_input_on_its_plateau_keeps_the_prediction(rng, data, defaults):
+def test_rounding_an_input_on_its_plateau_keeps_the_prediction(rng, capsys, data, defaults):
     x = rng.uniform(0, 0.2, (300, 2))
     x[:260, 0] = 0.2263544 - 1e-8 * rng.random(260)
     run = fit(x, x.sum(axis=1), defaults, **data)
     change = abs(run.predict(x) - run.predict(x.round(6))).max()
     assert (change < 1e-4) == (defaults == "0.13")
+    assert ("almost constant" in capsys.readouterr().err) == (defaults == "0.12")
 
 
 def test_small_values_and_large_offsets_keep_their_ramps(rng):

@@ -188,3 +188,12 @@ def test_the_remedy_for_windows_omits_the_large_step(layout, options, has_positi
     if has_positions:
         assert main(f"{line} {find_selections(text)} --out rest".split()) == 0
         assert all(values.max() < 10 for values in read_dataset(f"rest{split}")[0].values())
+
+
+@pytest.mark.parametrize("frames", ["", "--frames 2"])
+def test_a_selection_that_counts_steps_instead_of_trajectories_warns(frames, capsys):
+    np.savez("flow", u=np.arange(30.0).repeat(20 * 4).reshape(30, 20, 4))
+    line = f"shard flow.npz --axes sample,time,x {frames} --isel sample=20:40 --out second"
+    assert main(line.split()) == 0
+    assert ("the second is --isel sample=20:40" in capsys.readouterr().err) == bool(frames)
+    assert (read_dataset("second")[0]["u"] == 1).all() == bool(frames)
