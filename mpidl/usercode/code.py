@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.errors import ConfigError, nearest
-from mpidl.extras import EXTRAS, pip_install
 from mpidl.files import reading
 from mpidl.log import logger
 from mpidl.usercode.execution import (
@@ -34,6 +33,7 @@ from mpidl.usercode.execution import (
 from mpidl.usercode.imports import INIT, Folders, ImportedFile, find_imports
 from mpidl.usercode.local import is_installed
 from mpidl.usercode.opened import FileHashes, record_files
+from mpidl.usercode.remedies import execution_remedy
 
 SUFFIX = ".py"
 CAUSAL_LM, CLASSIFIER = "mpidl.finetune.modules:CausalLM", "mpidl.finetune.modules:Classifier"
@@ -219,7 +219,7 @@ def _execute(code: Code, number: int) -> types.ModuleType:
         raise ConfigError(
             f"the file cannot be executed: {explain(error, code.path)}",
             file=code.path,
-            remedy=_remedy(error),
+            remedy=execution_remedy(error, original, code.content, code.module),
         ) from error
     _opened[id(module)] = opened
     _warn_of_unsaved(code, set(sys.modules) - modules, folders)
@@ -273,14 +273,6 @@ def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None
             "change the trained model. To save it, import it with an import statement from the "
             "folder of the model, the working directory or PYTHONPATH"
         )
-
-
-def _remedy(error: Exception) -> str:
-    """Return the advice for an error that executing a file has raised."""
-    package = (getattr(error, "name", None) or "").partition(".")[0]
-    if isinstance(error, ImportError) and package in EXTRAS:
-        return pip_install(EXTRAS[package])
-    return "correct the file; 'python FILE' shows the whole error"
 
 
 def explain(error: BaseException, path: Path | None = None) -> str:

@@ -140,6 +140,11 @@ def public_name(module: str) -> str:
     return _PRIVATE.sub("", module)
 
 
+def is_private(module: str) -> bool:
+    """Return whether a module is a `PrivatePackage`, or belongs to one."""
+    return bool(_PRIVATE.match(f"{module}."))
+
+
 def _top(name: str) -> str:
     return name.partition(".")[0]
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import shlex
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -70,6 +73,42 @@ def test_an_error_of_the_file_is_told_with_its_line() -> None:
     Path("net.py").write_text("import math\n\nmath.cube(3)\n")
     with pytest.raises(ConfigError, match=r"AttributeError: .*cube.* \(net.py, line 3\)"):
         read()
+
+
+@pytest.mark.parametrize(
+    ("statement", "packages", "module"),
+    [
+        ("from .blocks import WIDTH", ["flows", "flows/nets"], "flows.nets.unet"),
+        ("import helper; from .blocks import WIDTH", ["flows/nets"], "nets.unet"),
+        ("import helper; from . import blocks", [], "nets.unet"),
+        ("from ..nets.blocks import WIDTH", [], "flows.nets.unet"),
+        ("from flows.nets.blocks import WIDTH", ["flows"], None),
+    ],
+)
+def test_the_remedy_for_a_file_in_a_package_works(folder, monkeypatch, statement, packages, module):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    file = Path("my src/flows/nets/unet.py")
+    file.parent.mkdir(parents=True)
+    file.write_text(statement + NET)
+    file.with_name("blocks.py").write_text("WIDTH = 4")
+    Path("helper.py").touch()
+    for package in packages:
+        Path("my src", package, "__init__.py").touch()
+    with pytest.raises(ConfigError) as caught:
+        kinds(read(name=f"{file}:net"))
+    remedy = caught.value.remedy
+    assert re.findall(r"write (\S+) in place of", remedy) == ([module] if module else [])
+    (root,) = shlex.split(re.search(r"export PYTHONPATH=(.*?)\$", remedy)[1])
+    monkeypatch.setenv("PYTHONPATH", root)
+    monkeypatch.syspath_prepend(root)
+    assert "dense" in kinds(read(name=f"{module or file}:net"))
+
+
+def test_a_missing_library_is_not_blamed_on_the_file() -> None:
+    Path("net.py").write_text("import absent_library")
+    with pytest.raises(ConfigError) as caught:
+        read()
+    assert "install" in caught.value.remedy and "absent_library" in caught.value.remedy
 
 
 def test_a_checkpoint_alone_runs_nothing(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
