@@ -320,7 +320,7 @@ class Epochs:
     ) -> Iterator[Any]:
         """Read the epoch again up to its position, which reproduces its order and its seeds."""
         position = iteration.position
-        if not isinstance(iteration.loader, ResumableLoader) and initial is None:
+        if not isinstance(iteration.loader, ResumableLoader | range) and initial is None:
             self._warn(
                 f"loading and discarding {position.batches} batches, which is not exact if the "
                 "loader prefetches random data in this process, as Accelerate's does. In new runs, "

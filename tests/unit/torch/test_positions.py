@@ -108,6 +108,7 @@ def legacy():
 
 BUILDERS = {
     "plain": shuffled,
+    "range": lambda: range(4),
     "resumable": lambda: hvd.resumable(shuffled()),
     "shared": lambda: hvd.share_batches(shuffled()),
     "legacy": legacy,
