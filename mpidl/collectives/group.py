@@ -12,6 +12,7 @@ import numpy as np
 from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.gpus import sees_gpus
 from mpidl.accelerator.process import is_cupy, this_process
+from mpidl.backend.kernels import load_library
 from mpidl.collectives.placement import BackendSurvey, may_use_cupy
 from mpidl.collectives.plans import PLANS, PlanCache
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
@@ -104,6 +105,19 @@ class _RootSettings(NamedTuple):
     number: int
     guard: str
     tuning_table: dict[str, list[tuple[int, str]]]
+
+
+class _DeferredNode:
+    """The `SharedNode` of a group that has run no collective. Its first use is collective."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        self._group._complete()
+        return getattr(self._group.shared, name)
 
 
 # MPI's own registry of attributes is process-wide: groups of mpi4py communicators are freed by it.
@@ -203,6 +217,9 @@ class Group(Activity):
 
     def _complete(self) -> None:
         """Finish the set-up that a reservation has left to the first collective."""
+        if self.is_freed:
+            remedy = "create a new Group, or pass its communicator"
+            raise CollectiveError(f"the group {self.name!r} has been freed", remedy=remedy)
         if self._is_incomplete:
             with self.during(CREATION):
                 self._survey_ranks()
@@ -383,7 +400,9 @@ class Group(Activity):
             self.subgroups.pop().free()
         self.forget()
         self.fast = None
-        if self.shared is not None:
+        self.rings.clear()
+        self.tensor_sums.clear()
+        if self.shared is not None and not self._is_incomplete:
             self.shared.free()
         for route in self._routes.values():
             if route.by_nccl is not None:
@@ -405,8 +424,14 @@ class Group(Activity):
         self.nodes = reservation.nodes
         self.node_count = max(self.nodes) + 1
         self.piece = reservation.piece
-        self.shared = self.fast = self._backends = self._unequal = None
-        self.shares = self.mixed = self._may_become_mixed = False
+        self._backends = self._unequal = None
+        self.mixed = self._may_become_mixed = False
+        # A program may read these before `_complete` has allocated the memory.
+        local_size = self.node_comm.Get_size()
+        shareable = not self.protected or self.comm.shares_memory
+        self.shares = shareable and self.node_count < self.size and has_room(BYTES * local_size)
+        self.shared = _DeferredNode(self) if self.shares and local_size > 1 else None
+        self.fast = self.shared if self.node_count == 1 and load_library() else None
 
 
 def share_within_run(group: Group) -> Group:
@@ -462,9 +487,10 @@ def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
     if _keyval is None:
         _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, group: group.free())
     group: Group | None = comm.Get_attr(_keyval)
-    if group is None:
+    if group is None or group.is_freed:
+        reservation = find_reservation(comm) if group is None else None
         group = Group.__new__(Group)  # not a subclass, since the fast paths compare the type
-        group._reservation = find_reservation(comm)
+        group._reservation = reservation
         Group.__init__(group, comm)
         group.is_direct = True
         comm.Set_attr(_keyval, group)

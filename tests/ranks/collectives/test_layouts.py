@@ -30,6 +30,24 @@ def test_two_ranks_communicate_without_the_third_after_init(context):
         used.Free()
 
 
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_new_group_describes_its_memory_and_can_be_freed(context, is_used):
+    comm = context.select(0).comm
+    group = collectives.get_group(comm)
+    x = np.ones(2)
+    assert group.shares and group.shared is not None and group.fast is not None
+    if is_used:
+        assert group.shared.ranks == [0, 1, 2]
+        collectives.all_reduce(x * 0, comm=comm, algorithm="ring")
+    group.free()
+    for algorithm in ("auto", "ring"):
+        with raises(CollectiveError, match="freed"):
+            collectives.all_reduce(x, comm=group, algorithm=algorithm)
+    collectives.all_reduce(x, comm=comm)
+    assert x.tolist() == [3, 3]
+    comm.Free()
+
+
 def test_numpy_arrays(context):
     check_layouts(context, np.array, np.asarray)
 
