@@ -23,6 +23,7 @@ from mpidl.collectives.algorithms import exchange_pairs
 from mpidl.collectives.dispatch import exchange_by_nccl
 from mpidl.collectives.reduction import BFLOAT16, FLOAT16
 from mpidl.collectives.schedule import NOTHING, Exchange, Round
+from mpidl.comm import objects
 from mpidl.comm.activity import CollectiveCall
 from mpidl.comm.transport import array_module, is_device
 from mpidl.compression import Compressor, Layout
@@ -30,6 +31,7 @@ from mpidl.compression.error_feedback import Residuals, drop_nonfinite
 from mpidl.errors import CollectiveError
 from mpidl.log import logger
 from mpidl.optim import RunState
+from mpidl.usercode.inspection import find_instances, loaded
 
 FLUSH = Exchange(0, NOTHING, 0, NOTHING, False)  # empty round that completes the pending one
 DAMPED_FEEDBACK = 0.03  # see `Sign`
@@ -338,6 +340,15 @@ class Sign(Quantized):
         ops_for(y).sign_unpack(packet[:cut].view(np.float32), packet[cut:], self.block, y, sign)
 
 
+def _has_loss_scaler() -> bool:
+    """Return whether the program has an enabled `GradScaler` of PyTorch or Paddle."""
+    for module, method in (("torch.amp", "is_enabled"), ("paddle.amp", "is_enable")):
+        kind = loaded(module, "GradScaler")
+        if kind and any(getattr(scaler, method)() for scaler in find_instances(kind)):
+            return True
+    return False
+
+
 class Float16(Quantized):
     """Sends gradients as float16: half the bytes, 11 bits of precision, at most 65504."""
 
@@ -356,8 +367,8 @@ class Float16(Quantized):
         """All-reduce in place, sending float16 values and summing in float32.
 
         Raises:
-            CollectiveError: The sum is beyond the largest float16, and the group has
-                `checks_overflow`; on every rank. Otherwise the first overflow gets a warning.
+            CollectiveError: The sum is beyond the largest float16; on every rank. With a
+                `GradScaler`, a group without `checks_overflow` only warns of the first overflow.
         """
         self._enqueue(values, group, key, layout)
         self._check_enqueued(group)
@@ -377,9 +388,13 @@ class Float16(Quantized):
             except CollectiveError as error:
                 if group.checks_overflow:
                     raise
-                if group.rank == 0 and not self._has_warned:
+                if self._has_warned:
+                    continue
+                if not objects.smallest(group.comm, int(_has_loss_scaler())):
+                    raise  # the update would destroy the weights
+                if group.rank == 0:
                     logger.warning(
-                        f"{error.what}. The gradient is infinite\n  what to do: nothing if a "
+                        f"{error.what}. The gradient is infinite\n  what to do: nothing if your "
                         'GradScaler skips such steps; otherwise use compression="bf16"'
                     )
                 self._has_warned = True

@@ -8,6 +8,7 @@ therefore never called.
 from __future__ import annotations
 
 import enum
+import gc
 import re
 import sys
 import types
@@ -42,6 +43,11 @@ def is_a(value: Any, kind: Any) -> bool:
 def loaded(module: str, name: str) -> Any:
     """Return a class of a module if it is imported. Otherwise return (), which matches nothing."""
     return getattr(sys.modules.get(module), name, ())
+
+
+def find_instances(kind: type) -> list[Any]:
+    """Return all objects of a class in this process. This takes about 0.1 s."""
+    return [value for value in gc.get_objects() if type.__subclasscheck__(kind, type(value))]
 
 
 def is_function_or_class(value: Any) -> bool:

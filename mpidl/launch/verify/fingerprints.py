@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import hashlib
 import sys
 import zlib
@@ -22,6 +21,7 @@ from mpidl.launch.steps import parameter_groups
 from mpidl.launch.verify.history import BEST_SCORES, Matches, OptimizerFingerprint, short_digest
 from mpidl.patches import private
 from mpidl.usercode.inspection import attributes_of, is_a, leaves_of
+from mpidl.usercode.inspection import find_instances as find_instances
 
 # Schedulers that cannot continue from the restored learning rate alone
 _COUNTING = (
@@ -102,11 +102,6 @@ def take_fingerprint(optimizer: Optimizer, checksums: HostChecksums) -> Optimize
         rates=digest_rates(optimizer).read(OptimizerFingerprint.RATE_DIGITS),
         schedule=_schedule_position(optimizer),
     )
-
-
-def find_instances(kind: type) -> list[Any]:
-    """Return all objects of a class in this process. This takes about 0.1 s."""
-    return [value for value in gc.get_objects() if type.__subclasscheck__(kind, type(value))]
 
 
 def find_dropped_scores() -> Matches:

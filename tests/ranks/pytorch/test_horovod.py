@@ -1,5 +1,6 @@
 """Horovod's semantics. Each rank computes the expected result alone, from all ranks' inputs."""
 
+import gc
 import json
 import random
 import threading
@@ -507,13 +508,26 @@ def test_states_that_share_a_folder_get_a_warning(folder, monkeypatch, messages)
     assert "Custom.save" in messages()
 
 
+def test_fp16_compression_rejects_an_overflow_that_no_scaler_skips():
+    gc.collect()  # the scalers of other tests
+    scaler = torch.amp.GradScaler("cpu", enabled=False)
+    weight = torch.nn.Parameter(torch.ones(100))
+    optimizer = torch.optim.SGD([weight])
+    hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.fp16, op=hvd.Sum)
+    with pytest.raises(CollectiveError, match="float16 overflow"):
+        scaler.scale(40000 * weight.sum()).backward()
+        scaler.step(optimizer)
+    assert (weight == 1).all()
+
+
 def test_fp16_compression_delivers_an_overflow_and_recovers(messages):
+    scaler = torch.amp.GradScaler("cpu", init_scale=1)
     weight = torch.nn.Parameter(torch.ones(100))
     optimizer = torch.optim.SGD([weight])
     hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.fp16, op=hvd.Sum)
     for gradient, expected in (40000, torch.inf), (1e6, torch.inf), (1, hvd.size()):
         optimizer.zero_grad()
-        (weight * gradient).sum().backward()
+        scaler.scale((weight * gradient).sum()).backward()
         optimizer.synchronize()
         assert weight.grad.tolist() == [expected] * 100
     assert messages().count("float16 overflow") == 1
