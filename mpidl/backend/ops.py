@@ -15,7 +15,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
@@ -137,6 +137,10 @@ class Ops(
     folds_norms = False  # whether inference uses `conv_norm_forward`, and reuses activations
     pass_samples = 256
     pass_bytes = 128 << 20
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+        """Let the copy of a model, an optimizer or a loss keep its backend."""
+        return self
 
     def column_space(self, count: int, dtype: Any) -> Array:
         return self._column_memory.get(np.dtype(dtype).char, (count,), dtype)

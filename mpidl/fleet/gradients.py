@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from mpidl.collectives import all_reduce
+from mpidl.collectives import Group, all_reduce
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.nn import Model
@@ -16,6 +18,36 @@ from mpidl.sync import AnyStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.optimizer_step import OptimizerStep
+
+
+def _compare_counts(samples: int | None, group: Group) -> tuple[float, bool]:
+    """Return this rank's weight, and whether no rank has samples. Collective."""
+    counts = np.array([samples or 0, samples is None], np.float64)
+    all_reduce(counts, comm=group, name="samples")
+    total, unknown = counts.tolist()
+    if samples is None or unknown or not total:
+        return 1.0, not unknown
+    return samples * group.size / total, False
+
+
+@dataclass
+class RankWeight:
+    """This rank's samples in the current step, relative to an even split.
+
+    Attributes:
+        samples: The count given to `loss_divisor` in this step. Without it, a pass may belong to
+            the loop of another network.
+        value: The weight, once the step has received a gradient.
+    """
+
+    samples: int | None = None
+    value: float | None = None
+
+    def find(self, group: Group) -> float:
+        """Return the weight during any backward pass. Collective."""
+        if self.value is None:
+            return _compare_counts(self.samples, group)[0]
+        return self.value
 
 
 class BackwardPasses:
@@ -47,10 +79,15 @@ class BackwardPasses:
         self.strategy = strategy
         leaves = 1 if strategy.reduces_micro_batches else self.count
         self._accumulator = GradientAccumulator(strategy.parameters, leaves, self._send)
-        self._share: float | None = None  # local samples relative to an even split
+        self.weight = RankWeight()
         self.done = 0
         self.samples: int | None = None
         self.is_idle = False
+
+    def connect_batch_norm(self, group: Group | None) -> None:
+        """Give the rank's weight to synchronized batch norm, which sums gradients within a pass."""
+        if group is not None and self.model.needs_collective and not self.strategy.averages_locally:
+            self.model.runtime._find_rank_weight = partial(self.weight.find, group)
 
     def on_gradients_ready(self, start: int, stop: int) -> None:
         """Accumulate the flat gradient range [start, stop); in the last backward pass, send it."""
@@ -80,7 +117,7 @@ class BackwardPasses:
             self._weigh(self.samples)
             self._scale(0, self.strategy.parameters.length)
         self.done = 0
-        self._share = None
+        self.weight.value = self.weight.samples = None
 
     def _send_zeros(self) -> None:
         """Send zero gradients if this rank has no samples, so that the other ranks do not hang."""
@@ -98,26 +135,19 @@ class BackwardPasses:
 
     def _weigh(self, samples: int | None) -> None:
         """Compute this rank's gradient weight, once per step. Collective."""
-        if self._share is not None:
+        if self.weight.value is not None:
             return
-        self._share, self.is_idle = 1.0, samples == 0
-        size = self.strategy.context.size
-        if self.strategy.averages_locally or size == 1:
-            return
-        counts = np.array([samples or 0, samples is None], np.float64)
-        all_reduce(counts, comm=self.strategy.group, name="samples")
-        total, unknown = counts.tolist()
-        self.is_idle = not total and not unknown
-        if samples is not None and total and not unknown:
-            self._share = samples * size / total
+        self.weight.value, self.is_idle = 1.0, samples == 0
+        if not self.strategy.averages_locally and self.strategy.context.size > 1:
+            self.weight.value, self.is_idle = _compare_counts(samples, self.strategy.group)
 
     def _scale(self, start: int, stop: int) -> None:
         """Multiply the gradients [start, stop) by this rank's weight."""
-        if self._share == 1:
+        if self.weight.value == 1:
             return
         for part in self.strategy.parameters.storage.gradient_range(start, stop):
-            if self._share:
-                part *= part.dtype.type(self._share)
+            if self.weight.value:
+                part *= part.dtype.type(self.weight.value)
             else:
                 part[...] = 0  # a mean over no samples may be NaN
 

@@ -142,6 +142,7 @@ class LoopNetwork:
         self._guard = ReplicaGuard(LoopReplica(model, self.strategy, self._dynamic))
         with self._resources.collect():
             self._shared = SharedState(model, self.context, seed, self.strategy)
+        self.passes.connect_batch_norm(self._shared.group)
         self.begin(0)
         for array in (values, model.parameters.state):
             broadcast(array, comm=self.strategy.group, name="parameters")
@@ -224,7 +225,6 @@ class LoopNetwork:
             self.checkpoints.lock.before_step()
         self.safeguards.before_step(lr)
         self.passes.finish(local.count)
-        self.model.runtime._local_samples = 1  # the next pass may belong to another loop
         if not self.step and self.context.is_root:
             self._warn_if_count_missing()
         if self._lacks_length:

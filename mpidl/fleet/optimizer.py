@@ -186,11 +186,10 @@ class DistributedOptimizer:
             own: The number of samples on this rank in this step, over all its micro-batches. It may
                 differ between ranks, and may be 0.
         """
-        self._loop_network.passes.samples = own
+        passes = self._loop_network.passes
+        passes.samples = passes.weight.samples = own
         divisor = own if self.strategy.averages_locally else own * self.context.size
         self.model.runtime.sample_weight = 1 / max(divisor, 1)
-        if not self.strategy.averages_locally:
-            self.model.runtime._local_samples = max(own, 1)
         return divisor
 
     def on_gradients_ready(self, start: int, stop: int) -> None:

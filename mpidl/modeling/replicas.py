@@ -42,6 +42,7 @@ def connect_runtime(
     runtime = model.runtime
     runtime._has_replicas = size > 1
     runtime._checks_ranks = False
+    runtime._find_rank_weight = None
     if group is not None and model.needs_collective:
         runtime.reduce = _StatisticsSum(group, passes_match=passes_match)
     elif isinstance(runtime.reduce, _StatisticsSum):  # of other ranks

@@ -113,7 +113,7 @@ class BatchNorm(ShapePreserving):
             needed, dx = self.needs_input_gradient, dy
             if needed and norm.addend is not None:
                 dx = self.workspace.passing("dx", flat.shape, x.dtype)
-            if norm.reduce is not None and self.runtime._local_samples != 1:
+            if norm.reduce is not None and self.runtime._find_rank_weight is not None:
                 norm.reduce = self.runtime._reduce_gradients
             self.ops.batch_norm_backward(norm, dy, flat, y, gradients, to_input=needed, dx=dx)
             return dx.reshape(x.shape) if needed else None

@@ -112,6 +112,28 @@ def test_batch_norm_equals_one_rank_in_each_loop_and_in_a_copy(context, warnings
     assert not warnings
 
 
+@pytest.mark.parametrize("has_callback", [False, True])
+def test_batch_norm_weighs_the_ranks_only_if_their_counts_differ(context, warnings, has_callback):
+    x = np.random.default_rng(0).normal(size=(21, 8))
+
+    def train(cuts, states_count):
+        local = np.split(x, cuts)[context.rank]
+        model, loss = build(nn.BatchNorm())
+        with fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model) as loop:
+            for _ in range(3):
+                y, backward = model.forward(local, train=True)
+                divisor = loop.loss_divisor(len(local)) if states_count else len(x)
+                gradient = loss(y, np.ones_like(y), divisor).gradient
+                backward(gradient, loop.on_gradients_ready if has_callback else None)
+                loop.step(LR, count=len(local))
+        return model.parameters.values
+
+    expected = train([7, 14], states_count=False)
+    assert np.array_equal(train([7, 14], states_count=True), expected)
+    assert np.array_equal(train([7, 14], states_count=context.is_root), expected)
+    assert is_close(train([0 if has_callback else 2, 5], states_count=True), expected)
+
+
 def test_a_copy_divides_its_auxiliary_loss_too(context):
     experts = nn.Reshape(4, 8), nn.MixtureOfExperts(3, 8, balance=1.0), nn.Flatten()
     model, loss = build(*experts, comm=context)

@@ -74,6 +74,23 @@ def test_a_deep_copy_trains_like_its_original(seed):
     np.testing.assert_array_equal(train(original), after)
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_model_is_copied_together_with_its_optimizer(order):
+    def train(model, adam):
+        for _ in range(3):
+            y, backward = model.forward(np.eye(4), train=True)
+            backward(y.copy())
+            adam.step(0.1)
+        return model.forward(np.eye(4))[0].copy()
+
+    layers = [nn.Dense(4), nn.BatchNorm(), nn.Dropout(0.5), nn.Dense(2)]
+    model = nn.Model(layers, (4,), create_ops("numpy"))
+    pair = model, optim.Adam(model.parameters, model.ops)
+    train(*pair)
+    copies = copy.deepcopy(pair[::order])[::order]
+    np.testing.assert_array_equal(train(*copies), train(*pair))
+
+
 def test_assigned_values_must_fit(capsys):
     parameters = nn.Model([nn.Dense(3)], (2,), create_ops("numpy")).parameters
     for values in (1.0, np.ones(1), np.ones((2, 3)), np.ones((1, 2, 3))):
