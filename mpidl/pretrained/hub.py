@@ -9,6 +9,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
@@ -62,11 +63,24 @@ def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
 
 
 def is_missing_run(path: Path) -> bool:
-    """Return whether a name that is no file starts with "runs", or with a folder that has runs."""
+    """Return whether a name that is no file starts with "runs", or with a folder that has runs.
+
+    Such a folder may be named after an owner on the Hub, so a revision or a cached model prevails.
+    """
     first = Path(*path.parts[:1])
     if first.name == "runs":
         return True
-    return len(path.parts) > 1 and not path.is_absolute() and any(first.glob("*/metrics.jsonl"))
+    if len(path.parts) < 2 or path.is_absolute() or "@" in str(path):
+        return False
+    return any(first.glob("*/metrics.jsonl")) and not _is_in_cache(path)
+
+
+def _is_in_cache(repository: Path) -> bool:
+    try:
+        cache = import_module("huggingface_hub.constants").HF_HUB_CACHE
+    except ImportError:
+        return False
+    return Path(cache, "--".join(("models", *repository.parts)), "snapshots").is_dir()
 
 
 def weight_files(files: Sequence[str], name: str) -> list[str]:

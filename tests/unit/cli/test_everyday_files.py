@@ -50,6 +50,18 @@ def test_a_missing_run_is_no_name_on_the_hub(name, monkeypatch):
         find_snapshot(name, list, ["config.json"])
 
 
+def test_a_folder_of_runs_does_not_hide_a_cached_model_of_its_name(tmp_path, monkeypatch):
+    monkeypatch.setattr(pytest.importorskip("huggingface_hub.constants"), "HF_HUB_CACHE", tmp_path)
+    commit = "a" * 40
+    cache = tmp_path / "models--owner--net"
+    weights = cache / "snapshots" / commit / "model.safetensors"
+    for path in (weights, cache / "refs/main", Path("owner/net-tuned/metrics.jsonl")):
+        path.parent.mkdir(parents=True)
+        path.write_text(commit)
+    for name in ("owner/net", "owner/net@main"):
+        assert find_file(name, weights.name) == weights
+
+
 def test_the_advice_on_unnamed_and_constant_columns_works(capsys):
     rows = [f"{n},{n * 7 % 11}.5,USGS,{n % 5}.25" for n in range(40)]
     Path("a.csv").write_text("\n".join([",x,agency,y", *rows]))
