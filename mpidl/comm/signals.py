@@ -54,12 +54,11 @@ class StopRequest:
         """Catch SIGUSR1 and SIGTERM, and also Ctrl-C if it still has the default handler."""
         heeded = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         self._install(*SIGNALS, *[signal.SIGINT] * heeded)
-        while _held:
-            self._handle(_held.pop(), None)
 
     def install_if_default(self) -> None:
         """Catch those of `SIGNALS` that still have their default handler."""
-        self._install(*(number for number in SIGNALS if signal.getsignal(number) is signal.SIG_DFL))
+        defaults = signal.SIG_DFL, _hold
+        self._install(*(number for number in SIGNALS if signal.getsignal(number) in defaults))
 
     def withdraw(self) -> None:
         """Do as `close`, but keep each handler that the program has installed in the meantime."""
@@ -86,6 +85,8 @@ class StopRequest:
             self._previous_handlers = {
                 number: signal.signal(number, self._handle) for number in numbers
             }
+        while _held:
+            self._handle(_held.pop(), None)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if number == signal.SIGTERM and not self._requested:

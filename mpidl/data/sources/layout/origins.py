@@ -14,10 +14,10 @@ from msgspec import UNSET, UnsetType
 from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import MAP_AXES
-from mpidl.data.schema.description import SampleBlocks, SampleCoordinate, SampleOrigins
+from mpidl.data.schema.description import GREGORIAN, SampleBlocks, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
+from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column, to_utf8
 from mpidl.data.sources.layout.dates import EPOCH, read_clock
 from mpidl.data.sources.layout.gaps_up_to_0_9 import guess_gaps
 from mpidl.data.sources.layout.places import (
@@ -34,6 +34,7 @@ from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.log import logger
 
 MAX_ID_LENGTH = 256  # characters; a longer string is text
+MAX_SECONDS = 9e12  # since 1970; beyond this, datetime64 in microseconds overflows
 KEY = "key"  # the id that `Source.keys` holds
 
 
@@ -137,16 +138,22 @@ def _read_coordinates(places: SourcePlaces, numbers: Indices | None) -> dict[str
 def _read_sample_coordinate(
     places: SourcePlaces, name: str, numbers: Indices | None
 ) -> SampleCoordinate:
-    """Return one coordinate; raise `KeyError` if a file lacks it, or if it holds long strings."""
+    """Return one coordinate; raise `KeyError` if a file lacks it, or if it cannot be written."""
     assert places.column is not None and places.times is not None
     attributes: dict[Any, str] = dict(places.coordinates[name])
     if places.column(name).dtype.kind in "biuf":
         values, calendar = places.times(name)
         attributes |= {"units": EPOCH, "calendar": calendar} if calendar else {}
+        if calendar and not (is_date := abs(values) < MAX_SECONDS).all():  # NaT, or a fill value
+            if calendar not in GREGORIAN:  # cftime has no missing dates
+                raise KeyError(name)
+            values = np.where(is_date, values, np.nan)
     else:
         values = places.column(name)
         if not all(map(_is_short_string, values.tolist())):
             raise KeyError(name)
+        # Readers reject a whole NetCDF file if one of its strings is not UTF-8.
+        values = np.char.decode(to_utf8(values.tolist()), "utf-8", "backslashreplace")
     values = values if numbers is None else values[places.rows_of(numbers)]
     return SampleCoordinate(pack_column(values), attributes)
 
