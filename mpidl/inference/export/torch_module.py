@@ -95,7 +95,8 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
         raise ConfigError(
             f"PyTorch cannot export the module: {explain(error)[:400]}",
             where=ACTIVITY,
-            remedy=f"use operations that ONNX has, {FALLBACK}",
+            remedy="use operations that ONNX has, save the whole model with torch.export "
+            f"(docs/reference/export.md), {FALLBACK}",
         ) from error
     if decision := findings.describe_decision():
         raise ConfigError(

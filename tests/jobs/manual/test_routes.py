@@ -81,7 +81,8 @@ def test_core(terminal, program):
 EQUAL_TO_PREDICT = """
 import sys, numpy as np
 expected = np.load("net.npz")["probability"]
-for actual in (probability, torch.jit.load("whole.pt")(x)):
+exported = torch.export.load("whole.pt2").module()
+for actual in (probability, torch.jit.load("whole.pt")(x), exported(x)):
     np.testing.assert_allclose(actual.detach(), expected, atol=1e-5)
 assert np.mean(pd.read_csv("plants.csv")["species"] == species) > 0.9 and "mpidl" not in sys.modules
 """
