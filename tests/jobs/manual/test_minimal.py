@@ -6,6 +6,7 @@ import re
 import h5py
 import pytest
 
+from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.manual.clone import make_clone, shrink
 from tests.jobs.manual.pages import checks
 from tests.paths import ROOT
@@ -53,6 +54,7 @@ def test_a_serial_h5py_and_the_mock_gpu_give_the_same_result(terminal):
     serial = "import mpidl, h5py, types; h5py.get_config = lambda: types.SimpleNamespace(mpi=False)"
     on_cpus = terminal.python(serial, run, ranks=2)
     assert on_cpus.count("POSIX") == 1
+    require_compiler()
     mock = f"import mpidl, sys; sys.path.append({str(ROOT)!r})"
     mock += "; from tests.gpu.mock_cupy import fake_cupy; fake_cupy.install()"
     terminal.env["MPIDL_STANDIN"] = "devices=2"
