@@ -72,3 +72,14 @@ def test_a_loop_gets_its_signal_after_a_run_on_some_ranks(is_early):
     finally:
         request.close()
         signal.signal(signal.SIGUSR1, previous)
+
+
+def test_the_whole_module_keeps_the_layout_of_its_state_dict():
+    torch = pytest.importorskip("torch")
+    Path("far.py").write_text(NOISY % "None")
+    run = mpidl.fit(X + 5000, X[:, 0], model="far.py:Net", epochs=1, test=None, verbose=False)
+    module = run.to_torch()
+    shapes = {name: values.shape for name, values in module.named_buffers()}
+    assert shapes == {"constant_0": (3,), "constant_1": (3,), "constant_2": (), "constant_3": ()}
+    for x in (X + 5000, np.float32(X + 5000)):
+        np.testing.assert_allclose(module(torch.tensor(x)).detach(), run.predict(x), atol=1e-5)

@@ -284,7 +284,7 @@ def _token(graph: OperatorGraph, task: LanguageModel, outputs: Value) -> Predict
 
 def _denormalize(graph: OperatorGraph, y: Value, task: Regression | Rollout) -> Value:
     """Return outputs in the data's units."""
-    mean, std = task.scales
+    mean, std = task.scales if y.shape else [part[0] for part in task.scales]
     scale = task._target_log
     is_double = scale or np.float64 in (graph.data_dtype, graph.normalized_dtype)
     precision = np.float64 if is_double else np.float32

@@ -103,8 +103,10 @@ class TorchGraph(OperatorGraph):
         if np.dtype(dtype) == np.float32:
             return exact
         # The dtype of the input is known only when the module is called.
-        single = self.typed_constant(values.astype(np.float32), dtype)
-        converted = self._record(self._look_up(exact).type_as(self._latest_input))
+        # A second constant would renumber the keys of a stored `state_dict`.
+        exact = self._record(self._look_up(exact))
+        single = self.cast(self.cast(exact, np.float32), dtype)
+        converted = self._record(self._tensors[exact].type_as(self._latest_input))
         return self.node("Where", [self.node("Equal", [converted, single]), single, exact])
 
     def _look_up(self, name: str) -> Proxy:
