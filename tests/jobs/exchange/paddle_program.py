@@ -165,6 +165,7 @@ def check_mixed_precision():
     model = fleet.distributed_model(net)
     optimizer = paddle.optimizer.SGD(parameters=net.parameters())
     scaler = paddle.amp.GradScaler()
+    scaler.is_enable = lambda: True  # Paddle disables its scaler on CPUs
     assert fleet.distributed_scaler(scaler) is scaler
     (1e6 * model(paddle.ones([1, 2]))).backward()
     assert net.weight.grad.isinf().all()
