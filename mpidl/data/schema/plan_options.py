@@ -323,5 +323,5 @@ def name_in_source(name: str, label_columns: Sequence[str]) -> str:
 def advise_on_empty_classes(label: str, *, is_column: bool) -> str:
     """Return how to avoid the classes without samples that integer labels such as 1 to 9 imply."""
     if is_column:
-        return "read the labels with " + write_option("--read", label, "category")
+        return "read the labels with " + write_option("--read", label, "class")
     return "number the classes from 0, without gaps"

@@ -72,3 +72,22 @@ def test_the_advice_on_unnamed_and_constant_columns_works(capsys):
     assert main([*shard, "--out", "second", "--read", "=number", "--read", "agency=drop"]) == 0
     with Reader("second") as reader:
         assert reader.read([(3, 4)])["features"].tolist() == [[3, 10.5]]
+
+
+@pytest.mark.parametrize("codes", [[3, 7, 20], [0.5, 1.5, 2.5], ["3", "7", "20"]])
+def test_categories_in_a_typed_column_take_effect_or_warn(codes, capsys):
+    table = pytest.importorskip("pandas").DataFrame({"x": np.arange(90) / 7, "site": codes * 30})
+    table.to_parquet("t.parquet")
+    assert not main(
+        ["shard", "t.parquet", "--label", "x", "--read", "site=category", "--out", "input"]
+    )
+    with Reader("input") as reader:
+        is_numeric = reader.fields["features"].shape == (1,)
+    assert is_numeric == ("warning: column 'site': read as numbers" in capsys.readouterr().err)
+    assert is_numeric != isinstance(codes[0], str)
+    line = "shard t.parquet --label site --overwrite --out label --read site="
+    assert not main(f"{line}category".split())
+    if "--read site=class" in capsys.readouterr().err:
+        assert not main(f"{line}class".split())
+    with Reader("label") as reader:
+        assert set(reader.read([(0, 90)])["label"]) == {0, 1, 2}

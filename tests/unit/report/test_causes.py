@@ -118,9 +118,9 @@ def test_an_array_that_decides_the_split_gets_an_option_that_works(capsys):
 def test_classes_from_1_get_the_option_that_avoids_class_0(capsys, tmp_path):
     pytest.importorskip("torch")
     options = "--label c --split 0.6,0.2,0.2"
-    assert shard_column([1, 2, 3], options, capsys).count("--read c=category") == 1
+    assert shard_column([1, 2, 3], options, capsys).count("--read c=class") == 1
     (tmp_path / "net.py").write_text("import torch\ndef net(): return torch.nn.Linear(2, 3)\n")
-    with pytest.raises(ConfigError, match="--read c=category"):
+    with pytest.raises(ConfigError, match="--read c=class"):
         train(model={"name": "net.py:net"})
-    shard_column([1, 2, 3], f"{options} --read c=category", capsys)
+    shard_column([1, 2, 3], f"{options} --read c=class", capsys)
     assert load_manifest("data/train").fields["label"].class_names == ("1", "2", "3")

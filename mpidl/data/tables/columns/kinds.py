@@ -504,6 +504,9 @@ def _label(column: Column) -> ColumnPlan:
     """Return the plan of a label column: a continuous target, class indices or class names."""
     profile, specified = column.profile, column.specified.kind
     numbers = profile.plain + profile.written
+    has_fractions = any(value % 1 for value in profile.values)
+    if specified == "word" and has_fractions and not profile.strings:  # a column of floats
+        return _numbered_classes(column)
     if specified == "word" or not numbers or (specified == "class" and numbers < profile.cells):
         return _classes(column)
     if "infinite" in profile.first:

@@ -33,6 +33,7 @@ from mpidl.data.tables.columns.kinds import (
 from mpidl.data.tables.columns.profile import COMMA, Profile
 from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
+from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option, Phrase
 
 FEATURES = ("number", "word", "class")  # kinds that features can have
@@ -314,6 +315,11 @@ class Planner(NamedTuple):
             more = f"; to train on it, add --read NAME={word}" if word else ""
             more += " and --missing mean" if more and profile.missing else ""
             return f"ignored, as {plan.why}{more}"
+        if plan.kind == "word" and plan.role == "feature" and not plan.words:
+            return WarningText(
+                "read as numbers, not as categories, because the file stores numbers. For one-hot "
+                "encoding, store strings, as with astype(str) in pandas"
+            )
         if plan.kind == "word" and plan.role == "feature":
             doubts = _doubtful_words(plan.words, "categories")
             more = f"; {doubts[0]}" if doubts else ""
@@ -394,7 +400,12 @@ def group_notes(notes: Iterable[tuple[str, str]]) -> tuple[str, ...]:
     names_by_note: dict[str, list[str]] = {}
     for name, text in notes:
         names_by_note.setdefault(text, []).append(name)
-    return tuple(_format_note(names, text) for text, names in names_by_note.items() if text)
+    grouped = []
+    for text, names in names_by_note.items():
+        if text:
+            note = _format_note(names, text)
+            grouped.append(WarningText(note) if isinstance(text, WarningText) else note)
+    return tuple(grouped)
 
 
 def _format_note(names: Sequence[str], text: str) -> str:
