@@ -251,8 +251,9 @@ class Group(Activity):
 
         The key is also rank 0's, because threads may create their groups in different orders.
         """
-        table = load_user_table() if self.rank == 0 and self.size > 1 else {}
-        local = _RootSettings(str(self.name), self.key[-1], self.guard, table)
+        if self.rank == 0 and self.size > 1 and not self._is_incomplete:
+            self.tuning_table = load_user_table()
+        local = _RootSettings(str(self.name), self.key[-1], self.guard, self.tuning_table)
         root = objects.bcast(self.comm, local, _RootSettings)
         self.key = root.name, tuple(self.world), root.number
         self.is_being_created = False
@@ -424,6 +425,8 @@ class Group(Activity):
         self.nodes = reservation.nodes
         self.node_count = max(self.nodes) + 1
         self.piece = reservation.piece
+        if self.rank == 0:  # the first collective sends it to the others
+            self.tuning_table = load_user_table()
         self._backends = self._unequal = None
         self.mixed = self._may_become_mixed = False
         # A program may read these before `_complete` has allocated the memory.
@@ -463,7 +466,7 @@ def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
 
     The first call for a communicator creates its group, and is collective. For a `Context`, and for
     the communicator that `init` was called with, it does not communicate: their first collective
-    sets up shared memory and compares the GPUs.
+    sets up shared memory, compares the GPUs (`mixed`) and sends rank 0's `tuning_table`.
 
     Raises:
         CollectiveError: `comm` is not a communicator.

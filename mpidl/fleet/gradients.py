@@ -124,9 +124,11 @@ class BackwardPasses:
         if self.model.needs_collective or self.model.parameters.gathers_in_passes:
             raise ConfigError(
                 "every rank must run the forward and backward pass if parameters are sharded or "
-                "batch statistics are synchronized, but this rank has run none",
+                "batch statistics are synchronized, but this rank has run none with "
+                "on_gradients_ready",
                 where="mpidl.fleet",
-                remedy="call forward, loss and backward with an empty batch (x[:0], y[:0])",
+                remedy="call forward, loss and backward with an empty batch (x[:0], y[:0]), and "
+                "pass optimizer.on_gradients_ready to backward on all ranks",
             )
         self._weigh(0)
         for _ in range(self.count):

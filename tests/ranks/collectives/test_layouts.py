@@ -48,6 +48,15 @@ def test_a_new_group_describes_its_memory_and_can_be_freed(context, is_used):
     comm.Free()
 
 
+def test_the_first_collective_keeps_an_assigned_tuning_table(context):
+    comm = context.select(0).comm
+    group = collectives.get_group(comm)
+    group.tuning_table = table = {"another machine": [(0, "ring")]}
+    collectives.all_reduce(np.ones(2), comm=comm)
+    assert group.tuning_table == table
+    comm.Free()
+
+
 def test_numpy_arrays(context):
     check_layouts(context, np.array, np.asarray)
 
