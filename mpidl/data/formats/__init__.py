@@ -534,7 +534,8 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
         file=path,
         option="--format",
         remedy=or_opener(
-            f"choose one of {', '.join(IMPORTERS)} with --format",
+            "for a text table with any separator, add --format csv; otherwise choose one of "
+            f"{', '.join(IMPORTERS)} with --format",
             "read the file with its own library",
         ),
     )

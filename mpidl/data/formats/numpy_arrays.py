@@ -49,7 +49,10 @@ class IdxImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: NoOptions) -> Source:
-        remedy = or_opener("check the file, or choose another --format", "read its arrays")
+        remedy = or_opener(
+            "check the file, or choose another --format, such as --format csv for a text table",
+            "read its arrays",
+        )
         return source_from_files(paths, read_idx, remedy)
 
 

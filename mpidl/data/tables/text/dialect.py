@@ -205,7 +205,8 @@ def find_dialect(
         cells = [cell for row in split for cell in row[:_WIDE]]
         score = count / len(split), sum(map(candidate.is_number, cells)), len(cells)
         if separator == " ":
-            is_prose = any(cell.endswith((",", ";")) for cell in cells)
+            is_table = bool(told) or (dialect.width == 1 and _are_numeric_rows(split))
+            is_prose = not is_table and any(cell.endswith((",", ";")) for cell in cells)
             has_more = score[1] * best[2] > best[1] * score[2]  # numbers per cell
             # "447 km,clay" has more numbers per cell too, but only because its unit is cut off
             words = [cell for cell in cells if not candidate.is_number(cell)]
@@ -229,6 +230,12 @@ def find_dialect(
 
 
 _MOSTLY = 0.8  # a separator that fits this fraction of the lines is preferred to the space
+
+
+def _are_numeric_rows(rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether most rows hold only numbers, and several of them: "1 234" may be one."""
+    numeric = [row[:_WIDE] for row in rows if all(map(Dialect.is_number, row[:_WIDE]))]
+    return 2 * sum(not Dialect.is_number(" ".join(row)) for row in numeric) > len(rows)
 
 
 def _try(dialect: Dialect, lines: Sequence[str]) -> list[list[str]]:
@@ -256,7 +263,10 @@ def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
         if len(set(widths[first + 1 :])) < 2:  # R gives the column of row names no header
             return replace(dialect, aligned=spans if len(spans) == dialect.width else ())
     fixed = replace(dialect, width=len(spans), spans=spans, titles=frozenset(lines[:first]))
-    full_rows = (lines[n] for n in range(first, len(lines)) if widths[n] == dialect.width)
+    full_rows = [lines[n] for n in range(first, len(lines)) if widths[n] == dialect.width]
+    is_one_cell = spans and not any(any(fixed.cells(line)[1:]) for line in full_rows)
+    if is_one_cell and _are_numeric_rows(_try(dialect, lines)):
+        return dialect  # the other spans are the words of a long title
     return fixed if spans and all(len(fixed.cells(line)) > 1 for line in full_rows) else dialect
 
 

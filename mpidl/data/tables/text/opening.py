@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from pathlib import Path
 
 import msgspec
@@ -85,7 +85,7 @@ def detect_rows(
     path = text.path
     plan, encoding = specified.lines, specified.encoding or "utf-8"
     named, size = plan.header_row or 0, text.size
-    above = max(plan.skip_rows or 0, named)
+    above = max(plan.skip_rows or 0, named) or _count_grace_lines(raw, plan)
     footer = plan.skip_footer or 0
     if not any(line.strip() for line in raw):
         raise DataError("is empty", file=path, remedy="check the path")
@@ -137,6 +137,15 @@ def detect_rows(
     header = replace(header, notes=(*notes, *note_skipped(lower, "below the table")))
     stop = max(rows.start, tail[-footer][0] if footer else end)
     return replace(rows, header=header, stop=stop, last_line=tail[-1] if tail else (end, ""))
+
+
+def _count_grace_lines(raw: Sequence[bytes], plan: LinePlan) -> int:
+    """Count the comments and directives atop a Grace (.xvg) file, unless options select lines."""
+    if plan.skip_rows is not None or plan.comment is not None:
+        return 0
+    top = list(takewhile(lambda line: line.startswith((b"#", b"@")), raw))
+    is_grace = any(re.match(rb"(?i)@ *type +xy", line) for line in top)
+    return len(top) if is_grace and len(top) < len(raw) else 0
 
 
 def _begins_with_text(

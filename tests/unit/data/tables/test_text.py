@@ -293,3 +293,54 @@ def test_some_rows_of_a_large_table_are_enough_to_look_at(tmp_path: Path) -> Non
     assert source.total == 5000 and source.samples == 100 and source.class_names == ("x", "y")
     assert "100 of 5,000 rows" in source.notes[0]
     assert open_source([path], "kind", few=1000).total is None
+
+
+@pytest.mark.parametrize("separator", ["", " "])
+@pytest.mark.parametrize("title", ["run 3, at 300 K", "run 3; at 300 K", "one, two, three, four"])
+def test_punctuation_in_a_title_keeps_the_space_as_separator(
+    read: Any, title: str, separator: str
+) -> None:
+    rows = [(f"{n}.5", f"-{n}", f"{n}e-3") for n in range(30)]
+    table = read("\n".join([title, "t u v", *map(" ".join, rows)]), separator=separator)
+    assert rows_of(table) == rows
+
+
+def test_a_given_space_separates_cells_that_end_in_a_comma(read: Any) -> None:
+    assert rows_of(read("a b\nx, 2\ny 4\n", separator=" ")) == [("x,", "2"), ("y", "4")]
+
+
+def test_grouped_digits_below_a_title_stay_one_column(read: Any) -> None:
+    cells = [f"{n} 500" for n in range(1, 30)]
+    table = read("\n".join(["Towns, by size", "people", *cells]))
+    assert rows_of(table) == [(cell,) for cell in cells]
+
+
+@pytest.mark.parametrize("name", ["energy.out", "energy.out.gz", "ENERGY"])
+def test_the_error_for_an_unknown_suffix_names_the_format_of_text_tables(
+    tmp_path: Path, name: str
+) -> None:
+    path = tmp_path / name
+    content = f"a,b\n{BELOW}".encode()
+    path.write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+    with pytest.raises(DataError) as caught:
+        open_source([path])
+    assert "--format csv" in caught.value.remedy
+    assert open_source([path], format="csv").samples == 3
+
+
+def test_a_title_that_is_longer_than_the_rows_defines_no_columns(read: Any) -> None:
+    rows = [(f"{n**3}.5", f"-{n}", f"{n}e-3") for n in range(30)]
+    titles = ["Command:  solver" + " --verbose" * 9, "Results", "t u v"]
+    assert rows_of(read("\n".join([*titles, *map(" ".join, rows)]))) == rows
+
+
+@pytest.mark.parametrize("width", range(2, 8))
+def test_the_directives_of_an_xvg_file_are_not_a_header(tmp_path: Path, width: int) -> None:
+    rows = [[n / 2 + column for column in range(width)] for n in range(30)]
+    lines = ["# two words", "#", '@    title "Energies"', "@TYPE xy"]
+    lines += [f'@ s{n} legend "term {n}"' for n in range(width - 1)]
+    path = tmp_path / "a.xvg"
+    path.write_text("\n".join([*lines, *(" ".join(map(str, row)) for row in rows)]))
+    source = open_source([path], format="csv")
+    assert source.read(0, source.samples)["features"].tolist() == rows
+    assert list(source.plan.columns) == [f"column{n + 1}" for n in range(width)]
