@@ -16,6 +16,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
+from mpidl.data.formats.hdf5_parts import NamedPart, select_named_part
 from mpidl.data.formats.hdf5_paths import Hdf5Files
 from mpidl.data.formats.hdf5_rows import join_hdf5_rows
 from mpidl.data.formats.hdf5_samples import (
@@ -135,19 +136,24 @@ class Hdf5Importer(Importer):
         cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options
     ) -> Source | None:
         """Open rows of one shape. Return None if the files differ in a way that slices allow."""
+        split = select_named_part(paths[0], roles, options.part)
+        roles = split.roles
         static = _static_features(paths[0], roles)
         features = tuple(name for name in roles.features if name not in static)
         try:
-            source = cls._open_rows(paths, replace(roles, features=features), options)
+            source = cls._open_rows(paths, replace(roles, features=features), options, split)
         except DataError as error:
             is_named = roles.features or roles.only_labels
             if is_named and (roles.pads or _are_transposed(paths, roles, error)):
                 return None
             raise
+        source = replace(source, parts=source.parts or split.parts).with_notes(split.notes)
         return _with_static(source, paths, replace(roles, features=static))
 
     @classmethod
-    def _open_rows(cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options) -> Source:
+    def _open_rows(
+        cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options, split: NamedPart
+    ) -> Source:
         words = _find_string_labels(paths[0], roles.labels)
         chosen = _select_datasets(paths[0], roles, options.part)
         if chosen.whole:
@@ -155,18 +161,25 @@ class Hdf5Importer(Importer):
             return source.with_notes(_note_absent(paths[0], roles))
         numbers = [label for label in roles.labels if label not in words]
         named = [*roles.features, *numbers] if roles.features else list(chosen.paths)
-        files = [examine(path, named).called(chosen.paths) for path in paths]
+        files = [examine(path, named).called(split.fields or chosen.paths) for path in paths]
         ignored = _note_ignored(files[0], roles.training)
         files = [_as_trained(file, roles.training).lacking(roles.plan) for file in files]
         variables = [file.variables for file in files]
         first = files[0]
+        if split.fields and _has_inner_sample_axis(paths[0], first.variables, roles):
+            what = "the arrays of a split must have their samples on the first axis"
+            remedy = "omit --part, and give the full names to --feature, --label and --axes"
+            raise DataError(what, file=paths[0], option="--axes", remedy=remedy)
         beside = set(words.values())
         if not roles.in_place or beside:
             single = set.intersection(*(_single_values(file, words.values()) for file in files))
             beside = single & beside if roles.in_place else single
-        beside -= {*first.paths.values(), *chosen.others}
+        beside -= {*first.paths.values(), *chosen.others, *split.others}
         taken = beside | set(first.paths)
-        datasets = {_field_name(path, taken): path for path in sorted(beside - set(first.paths))}
+        datasets = {
+            split.fields.get(path) or _field_name(path, taken): path
+            for path in sorted(beside - set(first.paths))
+        }
         datasets = first.paths | datasets if roles.in_place else datasets | first.paths
         rows = join_hdf5_rows(paths, files, datasets, roles)
         beside = {name for name, path in datasets.items() if path in chosen.beside}

@@ -59,6 +59,11 @@ def plain_field(name: str) -> str:
     return _parse_name(name)[1]
 
 
+def split_of(name: str) -> str:
+    """Return the split in an array's name, such as "train" for "y_train", or ""."""
+    return _parse_name(name)[0]
+
+
 def _parse_name(name: str) -> tuple[str, str]:
     """Split an array name such as "y_train" into ("train", "y"); the split is "" if it has none."""
     words, part = [], ""
@@ -82,12 +87,12 @@ def _split_word(word: str) -> tuple[str, str]:
 
 
 def choose_part(
-    splits: Mapping[str, Mapping[str, str]], wanted: str | None, known: Collection[str], where: str
+    splits: Collection[str], wanted: str | None, known: Collection[str], where: str
 ) -> tuple[str, str]:
     """Return the split to read, and a note if it was chosen by default.
 
     Args:
-        splits: The result of `divide_names`.
+        splits: The names of the file's splits.
         wanted: The value of --part.
         known: The input fields of a trained model, if one will read the data. `wanted` is then
             required, so that the model is not evaluated on its training data by accident.
