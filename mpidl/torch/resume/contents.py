@@ -28,7 +28,7 @@ from mpidl.torch.resume.sharded import ShardedTensors
 from mpidl.torch.resume.sources import has_state
 from mpidl.torch.saving import unwrap_module
 from mpidl.usercode import generators
-from mpidl.usercode.inspection import is_a, loaded
+from mpidl.usercode.inspection import attributes_of, is_a, loaded, set_attribute
 from mpidl.usercode.python_state import list_names
 
 
@@ -129,6 +129,12 @@ class LoopContents:
             for name, value in self.values.items()
             if not (isinstance(value, dict | list | tuple | set | deque) and value)
         }
+        # These cannot be rebuilt. `State` restores their random state in place, like a module's.
+        self._custom_generators = {
+            name
+            for name, value in self.values.items()
+            if generators.kind_of(value) and not codec.can_encode(value, with_code=True)
+        }
         self._modules = self._parts_of(torch.nn.Module)
         self._hidden = {name: HiddenState(module, name) for name, module in self._modules.items()}
         self.optimizers = {
@@ -136,7 +142,7 @@ class LoopContents:
             for name, optimizer in self._parts_of(torch.optim.Optimizer).items()
             if private.has_step_hooks(optimizer)
         }
-        initial = {}
+        initial = {name: attributes_of(self.values[name]) for name in self._custom_generators}
         for name, part in self.parts.items():
             with suppress(Exception):  # it may have no state yet; `commit` reports other failures
                 initial[name] = part.state_dict()
@@ -194,6 +200,8 @@ class LoopContents:
         trees = {name: part.state_dict() for name, part in self.parts.items()}
         trees |= {name: current[name] for name in self.values}
         trees[REPLACED] = [name for name in self.values if current[name] is not self.values[name]]
+        for name in self._custom_generators.difference(trees[REPLACED]):
+            trees[name] = attributes_of(current[name])
         for name, hidden in self._hidden.items():
             trees[name + HIDDEN], omitted = hidden.capture()
             if omitted:
@@ -254,7 +262,9 @@ class LoopContents:
                 loader.load_state_dict(decode(name))
         replaced = decode(REPLACED)
         for name, initial in self.values.items():
-            if name in self._in_place and name not in replaced:
+            if name in self._custom_generators and name not in replaced:
+                current[name] = _restore_generator(initial, decode(name))
+            elif name in self._in_place and name not in replaced:
                 current[name] = restore_into(initial, decode(name))
             else:
                 present = None if name in self._in_place else current[name]
@@ -292,6 +302,15 @@ class LoopContents:
                 "differently than the saved one. To resume exactly, build the module in the same "
                 "way"
             )
+
+
+def _restore_generator(generator: object, saved: object) -> object:
+    """Restore the attributes of a generator subclass, unless a plain generator was saved."""
+    if not isinstance(saved, dict):
+        return saved
+    for name, value in saved.items():
+        set_attribute(generator, name, value)
+    return generator
 
 
 def _has_state(part: Any) -> bool:

@@ -1,6 +1,11 @@
 """A loop with `State` ends with the same weights, whichever step it is restarted at."""
 
+import random
+
+import numpy as np
 import pytest
+
+from mpidl.errors import CheckpointError
 
 torch = pytest.importorskip("torch")
 
@@ -34,3 +39,25 @@ def test_accumulated_gradients_survive_restarts(tmp_path, set_to_none):
     for stop in (3, 4, None):
         actual = run_loop(tmp_path / "parts", set_to_none, stop)
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("base", [np.random.Generator, np.random.RandomState, random.Random])
+def test_a_generator_subclass_is_restored_in_place(tmp_path, base, capsys):
+    class Counting(base):
+        draws = 0
+
+        def draw(self):
+            self.draws += 1
+            return self.draws + self.random()
+
+    first, second = (Counting(n if base is random.Random else np.random.PCG64(n)) for n in (1, 2))
+    state = State(tmp_path / "a", rng=first)
+    first.draw()
+    state.commit()
+    restarted = State(tmp_path / "a", rng=second)
+    assert restarted.restore() and restarted.rng is second
+    assert second.draw() == first.draw()
+    assert "warning" not in capsys.readouterr().err
+    with pytest.raises(CheckpointError) as caught:
+        State(tmp_path / "b", nested=[first]).commit()
+    assert "separate argument" in caught.value.remedy

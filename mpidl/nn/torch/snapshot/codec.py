@@ -180,6 +180,9 @@ class NodeEncoder:
     def _instance(self, value: Any, path: str) -> Node:
         cls = type(value)
         base = base_of(cls)
+        if base is None and generators.kind_of(value):
+            remedy = "use a standard generator, or pass this one to State as a separate argument"
+            raise _rejected(path, f"a custom random generator of type {cls.__qualname__}", remedy)
         if base is None:
             raise _rejected(path, f"an object of type {cls.__qualname__}")
         module, name = "", self._known.name_of(cls)
