@@ -11,7 +11,8 @@ from dataclasses import dataclass
 
 _AMBIGUOUS = (
     "a batch is not divisible by the number of ranks, and this backward pass does not follow "
-    "exactly one batch of the loader (batches were cached, prefetched or combined)"
+    "exactly one batch inside a for loop over the loader (batches were cached, prefetched, "
+    "combined, or taken with next(iter(loader)))"
 )
 _NOT_WEIGHTED = (
     "a batch is not divisible by the number of ranks, and only use_all_ranks weights its parts"

@@ -346,6 +346,11 @@ def cached_uneven_batches():
     epoch(model, optimizer, list(loader))
 
 
+def first_uneven_batch():
+    model, optimizer, loader = shared(on_all_ranks(), mlp(), batches(7, 7))
+    epoch(model, optimizer, [next(iter(loader))])
+
+
 def one_pass(loss):
     model, _, _ = shared(on_all_ranks(), mlp())
     loss(model(torch.ones(2, 4).double()), torch.tensor([0, 1])).backward()
@@ -367,6 +372,7 @@ def unknown_optimizer():
     [
         (local_running_mean, "center"),
         (cached_uneven_batches, "cached"),
+        (first_uneven_batch, "inside a for loop"),
         (unknown_optimizer, "AdamW"),
         (masked_targets, "-100"),
         (lambda: assert_like_one_process(assigned_gradients, on_all_ranks()), "synchronize"),
