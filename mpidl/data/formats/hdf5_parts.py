@@ -94,7 +94,7 @@ def _find_in_splits(name: str, stored: Sequence[str]) -> dict[str, list[str]]:
 
 
 def _warn_of_training_split(roles: Roles, parts: Sequence[str]) -> tuple[str, ...]:
-    """Return a warning if the names are those of the training data, which select its split."""
+    """Return a warning if the stored feature names of the training data select the split."""
     if roles.plan.files is None or roles.plan.files.features != roles.features:
         return ()
     text = (
