@@ -38,10 +38,11 @@ from mpidl.modeling.custom.build import build_step_model, is_custom
 from mpidl.modeling.custom.settings import check_settings, check_standard
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.module_search import InterfaceSearch
+from mpidl.modeling.module_search import InterfaceSearch, may_be_due_to_made_up_values
+from mpidl.nn import Model
 from mpidl.nn.torch.tracking.failures import may_need_gpu
 from mpidl.storage import site_security
-from mpidl.task import regrid
+from mpidl.task import Task, regrid
 from mpidl.task.spec import CUSTOM
 from mpidl.train.micro_batches import plan_micro_batches
 from mpidl.train.optimization.build import find_configuring_layer
@@ -119,6 +120,21 @@ def check_run(
     return FLOAT * count * (1 + config.optim.buffer_count)
 
 
+def _build_without_samples(config: Config, task: Task, precision: str) -> Model | None:
+    """Build the model; return None if only real samples can show whether its module works."""
+    try:
+        search = InterfaceSearch(config)
+        return build_for_data(config.model, task, NumpyOps(), precision, search=search)
+    except ConfigError as error:
+        if may_need_gpu(error) or not may_be_due_to_made_up_values(error):
+            raise
+        logger.notice(
+            "the run is not fully checked, because no samples are read here; the job fails too, "
+            f"unless the module only needs real samples: {error.what}"
+        )
+        return None
+
+
 def _check_from_manifests(
     config: Config,
     ranks: int,
@@ -156,10 +172,8 @@ def _check_from_manifests(
             grids = manifests[data.folders[0]].grids or None
             manifests = {place: align_manifest(each, grids) for place, each in manifests.items()}
         task = choose_task(pool(data.folders, [manifests[place] for place in data.folders]), config)
-        model = build_for_data(
-            config.model, task, NumpyOps(), precision, search=InterfaceSearch(config)
-        )
-        check_standard(config, model)
+        if model := _build_without_samples(config, task, precision):
+            check_standard(config, model)
         for place in manifests.keys() & data.held_out.values():
             shapes = {name: field.shape for name, field in manifests[place].fields.items()}
             regrid(task, shapes).check(manifests[place], place)

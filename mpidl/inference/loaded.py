@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -36,6 +36,7 @@ from mpidl.modeling.frozen import as_saved, build_for_inference
 from mpidl.modeling.handbuilt.rebuild import LayerClasses, rebuild_network
 from mpidl.modeling.inputs import Inputs
 from mpidl.modeling.lock import CopyableLock
+from mpidl.modeling.module_search import may_be_due_to_made_up_values
 from mpidl.modeling.python_state import load_python_state, python_state_of
 from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.custom import is_in_pytorch
@@ -46,6 +47,7 @@ from mpidl.task import InputSpec, Task, regrid
 from mpidl.task.base import resize_inputs
 from mpidl.task.spec import CUSTOM
 from mpidl.usercode.code import SHIPPED, is_code
+from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModels, using_stored
 
 if TYPE_CHECKING:
@@ -254,7 +256,7 @@ class LoadedRun(LoadedModel):
             self.spec = read_trained_spec(meta, path)
         if self.spec.plan is not None and is_up_to_0_9(meta.release):
             self.spec = msgspec.structs.replace(self.spec, has_former_plan=True)
-        self.spec = with_former_dimensions(self.spec, meta, context)
+        self.spec = self._trained_spec = with_former_dimensions(self.spec, meta, context)
         if tiles := self.options.tiles:
             self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
         self.path = path
@@ -282,7 +284,7 @@ class LoadedRun(LoadedModel):
                 self.model = self.placement.build_network(meta, task, self.ops)
             else:
                 build = partial(self.placement.build_model, self.config, task, self.ops)
-                self.model = build_for_inference(build, None if code else meta.module_call)
+                self.model = self._build_for(task, build, meta.module_call, is_recorded=not code)
         if code:
             check_trained_layout(meta, self.model, path)
         self._wrap_model(task)
@@ -362,14 +364,28 @@ class LoadedRun(LoadedModel):
 
     def _rebuild_from_settings(self, task: Task) -> Model:
         build = partial(rebuild_for_data, self.config, task, self.ops)
-        call = self.meta.module_call
+        return self._build_for(task, build, self.meta.module_call, is_recorded=False)
+
+    def _build_for(
+        self, task: Task, build: Callable[[], Model], call: ModuleCall | None, *, is_recorded: bool
+    ) -> Model:
+        """Build the model, whose code and sample sizes may differ from those of its training.
+
+        Args:
+            is_recorded: Whether `call` replaces the test passes for the size of the training.
+        """
         try:
-            return build_for_inference(build)
-        except DryRunError:
-            if call is None or not task.spec.needs_samples or task.spec.target != self.spec.target:
+            return build_for_inference(build, call if is_recorded else None)
+        except ConfigError as error:
+            is_unproven = task.spec.needs_samples and may_be_due_to_made_up_values(error)
+            if call is None or not is_unproven:
+                raise
+            old, new = self.config.task.create(self._trained_spec).for_model(), task.for_model()
+            call = call.resize(new.input_shape, old.spec.target.shape, new.spec.target.shape)
+            if call is None:
                 raise
         # Made-up samples prove nothing about this module, so the first real batch is its trial.
-        return build_for_inference(build, msgspec.structs.replace(call, shape=task.input_shape))
+        return build_for_inference(build, call)
 
     def _rebuild(self, task: Task) -> Model:
         """Return the model for another grid size, with the same parameters and state."""

@@ -36,6 +36,7 @@ from mpidl.log import logger, muted_warnings, route_messages
 from mpidl.modeling.custom_loss import load_parameters, parameter_layers
 from mpidl.modeling.module_search import (
     InterfaceSearch,
+    find_trial_samples,
     pass_request,
     recall_request,
     settle_interface,
@@ -45,7 +46,7 @@ from mpidl.models import Split
 from mpidl.nn import LOSSES, Dense, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, TORCH
 from mpidl.nn.layer import Shape
-from mpidl.nn.module_interface import ModuleInterface, TrialRequest
+from mpidl.nn.module_interface import ModuleInterface, TrialRequest, TrialSamples
 from mpidl.optim import Optimizer, Parameters, RunState
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo
 from mpidl.sync.conflicts import reject_conflicts
@@ -161,6 +162,7 @@ def build_for_data(
     part: Divide | None = None,
     loss: LossConfig | None = None,
     search: InterfaceSearch | None = None,
+    samples: TrialSamples | None = None,
 ) -> Model:
     """Build the model for a task, with all parameters zero. May update `task.spec`.
 
@@ -169,6 +171,7 @@ def build_for_data(
         part: Partitions the layers for model parallelism, if given.
         loss: A loss whose parameters are trained with the model.
         search: Finds the interface of a module. Without it, `task.spec` has the interface.
+        samples: For the test passes of a module whose interface is known.
 
     Raises:
         ConfigError: The output shape does not match the targets, or a model option is invalid.
@@ -203,7 +206,7 @@ def build_for_data(
             whole.spec = replace(whole.spec, interface=interface)
         return model
 
-    return search.run(whole, build) if search else build(recall_request(task.spec))
+    return search.run(whole, build) if search else build(recall_request(task.spec, samples))
 
 
 def rebuild_for_data(config: Config, task: Task, ops: Ops, loss: LossConfig | None = None) -> Model:
@@ -332,6 +335,8 @@ def add_patch_shape(model: Model, config: ModelConfig, shape: Shape, fields: int
     wanted = (*shape[:fields], *whole[fields:])
     try:
         layers = config.chosen(shape, whole[-1], **asdict(config.options))
+        if samples := find_trial_samples(model):
+            pass_request(layers, TrialRequest(ModuleInterface(needs_samples=True), samples=samples))
         from mpidl.nn import Coordinates
 
         if any(isinstance(inner, Coordinates) for layer in layers for inner in layer.walk()):

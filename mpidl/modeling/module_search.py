@@ -14,13 +14,14 @@ from msgspec import structs
 
 from mpidl.config import Config
 from mpidl.data.schema.manifest import Manifest
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DryRunError
 from mpidl.log import logger
 from mpidl.nn import Layer, Model
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.losses.base import Loss
 from mpidl.nn.module_interface import (
     FAILED_PASS,
+    MADE_UP,
     OR_STEP,
     ModuleInterface,
     OutputStructure,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from mpidl.nn.torch.module import TorchModule
 
 SETTING = "task.prediction"
+CODE_FAULTS = (NameError, AttributeError, TypeError, ImportError)  # with any input values
 PACKING_TASKS = ("regression", "classification", "multilabel", "segmentation")
 
 
@@ -76,9 +78,26 @@ def find_structure(layer: Layer) -> OutputStructure:
     return packer.structure
 
 
-def recall_request(spec: InputSpec) -> TrialRequest:
+def recall_request(spec: InputSpec, samples: TrialSamples | None = None) -> TrialRequest:
     """Return the request for a module whose interface is known."""
-    return TrialRequest(spec.interface or ModuleInterface(), spec.packed is not None)
+    return TrialRequest(spec.interface or ModuleInterface(), spec.packed is not None, samples)
+
+
+def find_trial_samples(model: Model) -> TrialSamples | None:
+    """Return the samples that a model's module was tried on, if it fails on made-up ones."""
+    if model.layers[0].kind != TORCH:
+        return None
+    request = cast("TorchModule", model.layers[0]).trial_request
+    return request.samples if request.interface.needs_samples else None
+
+
+def may_be_due_to_made_up_values(error: ConfigError) -> bool:
+    """Return whether a module has failed on made-up samples, and might accept real ones."""
+    cause = error.__cause__
+    if MADE_UP not in str(error.remedy) or isinstance(cause, CODE_FAULTS):
+        return False
+    # Any other error concerns shapes, but so does the text of an invalid index.
+    return isinstance(error, DryRunError) or isinstance(cause, IndexError)
 
 
 @dataclass

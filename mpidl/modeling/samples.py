@@ -14,6 +14,7 @@ from mpidl.config import Config
 from mpidl.data.admission import readers_of
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.axes import channel_shape
+from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
@@ -95,6 +96,11 @@ def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> Any
     pieces = [(0, count_samples(len(reader), math.prod(task.input_shape)))]
     arrays = reader.read(pieces)
     check_values(reader, arrays, pieces, missing=task.missing_in(reader.manifest.fields))
+    return to_layer_inputs(arrays, task, model)
+
+
+def to_layer_inputs(arrays: Arrays, task: Task, model: Model) -> HostBatch:
+    """Return a copy of what the model's first layer gets for these stored samples."""
     x = Inputs(task, model).features(arrays)
     if isinstance(x, FieldBatch):
         return FieldBatch({name: np.array(model.ops.to_host(a)) for name, a in x.arrays.items()})

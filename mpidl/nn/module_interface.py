@@ -8,6 +8,7 @@ and the task selects the part that predicts the label.
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -22,6 +23,7 @@ from mpidl.nn.specs import Shape
 
 OR_STEP = "or give the module a training_step, which may take and return anything"
 FAILED_PASS = "the module fails on a first batch"
+MADE_UP = "The values of this batch are made up"
 HostBatch: TypeAlias = np.ndarray | FieldBatch
 
 
@@ -134,6 +136,17 @@ class TrialSamples:
     shape: Shape
     read: Callable[[Mapping[str, str]], HostBatch | None]
     runs_user_code: bool = False
+
+    def read_as(self, shape: Shape, dtypes: Mapping[str, str]) -> HostBatch | None:
+        """Return the samples, or their centers for a tile or a patch; None for any other shape."""
+        if shape == self.shape:
+            return self.read(dtypes)
+        is_part = len(shape) == len(self.shape) and all(map(operator.le, shape, self.shape))
+        whole = self.read(dtypes) if is_part and shape[-1] == self.shape[-1] else None
+        if not isinstance(whole, np.ndarray):
+            return None
+        starts = [(size - part) // 2 for size, part in zip(self.shape, shape, strict=True)]
+        return whole[:, *map(slice, starts, map(operator.add, starts, shape))]
 
 
 @dataclass(frozen=True)

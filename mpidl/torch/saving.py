@@ -8,13 +8,14 @@ from contextlib import nullcontext
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 import numpy as np
 import torch
 
 from mpidl import checkpoint as ckpt
+from mpidl.backend import Array
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm import context as job
 from mpidl.config import Config, build_config
@@ -33,6 +34,7 @@ from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
+from mpidl.nn.module_interface import HostBatch, TrialSamples
 from mpidl.nn.torch.tensors import tensor_to_numpy, to_channels_last
 from mpidl.nn.verify.attributes import sandbox
 from mpidl.nn.verify.compare import Batch, real_probes
@@ -177,17 +179,20 @@ def _rebuild(
             what = "y is required, unless the module is a language model"
             remedy = "pass the targets of x too: save_model(folder, module, x, y)"
             raise DataError(what, where=WHERE, remedy=remedy) from error
-        filled = build_for_data(config.model, task, NumpyOps(), search=InterfaceSearch(config))
+        arrays = samples.arrays
+        if task.gives_tokens:  # the last token is only a target
+            arrays = {name: array[:, :-1] for name, array in arrays.items()}
+        probes = real_probes(arrays)
+        offered = TrialSamples(task.input_shape, lambda _: _to_model_inputs(task, probes[0].batch))
+        search = InterfaceSearch(config, offered)
+        filled = build_for_data(config.model, task, NumpyOps(), search=search)
         if find_module_source(filled) is None:
             raise ConfigError(
                 f"model={config.model.name!r} must construct a PyTorch module",
                 where=WHERE,
                 remedy="name the class of the module, or a function that returns it",
             )
-        arrays = samples.arrays
-        if task.gives_tokens:  # the last token is only a target
-            arrays = {name: array[:, :-1] for name, array in arrays.items()}
-        rebuilt = RebuiltModule(filled, reference, samples.call, real_probes(arrays), WHERE)
+        rebuilt = RebuiltModule(filled, reference, samples.call, probes, WHERE)
         rebuilt.fill()
         buffers = {"parameters": filled.parameters.values.copy()}
         if filled.parameters.whole.state_length:
@@ -200,13 +205,16 @@ def _rebuild(
 
 def _forward(model: Model, task: Task, batch: Batch) -> Any:
     """Run the mpidl model on a batch in PyTorch's layout (channels first)."""
+    return model.forward(cast(Array, _to_model_inputs(task, batch)))[0]
+
+
+def _to_model_inputs(task: Task, batch: Batch) -> HostBatch:
     shapes = task.spec.fields
     arrays = {name: to_channels_last(torch.tensor(batch[name])).numpy() for name in shapes}
     if task.spec.apart:
-        x: Any = FieldBatch({n: a.reshape(len(a), *shapes[n]) for n, a in arrays.items()})
-    else:
-        (x,) = (array.reshape(len(array), *model.input_shape) for array in arrays.values())
-    return model.forward(x)[0]
+        return FieldBatch({n: a.reshape(len(a), *shapes[n]) for n, a in arrays.items()})
+    (x,) = arrays.values()
+    return np.asarray(x).reshape(len(x), *task.input_shape)
 
 
 def _statistics(mean: Numbers, std: Numbers) -> Statistics:

@@ -61,7 +61,12 @@ from mpidl.modeling.matching import (
     measure_run_levels,
     settle_run_transforms,
 )
-from mpidl.modeling.module_search import InterfaceSearch, log_interface, note_unpassed_fields
+from mpidl.modeling.module_search import (
+    InterfaceSearch,
+    find_trial_samples,
+    log_interface,
+    note_unpassed_fields,
+)
 from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.modeling.size_notes import note_size_limits
 from mpidl.modeling.units import warn_of_amplified_rounding, warn_of_unresolved_labels
@@ -266,7 +271,7 @@ def assemble_on(
     if config.task.distill.run:
         from mpidl.train.feed.teacher import open_teacher
 
-        teacher = open_teacher(config.task.distill, config.train, data.access, inputs, context)
+        teacher = open_teacher(config, data.train, data.access, inputs, context)
     if config.privacy.is_on:
         private = _prepare_privacy(config, data.train, teacher, context)
     plan, feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
@@ -506,7 +511,8 @@ def _match_task_and_model(
 
     task, model = build_task_and_model(config, reader, levels, build, transforms, resumed_orders)
     if task.spec.tiles and "patch" not in config.augment.entries:
-        prepare_model(model, config.model, task)  # training takes whole samples
+        # Training takes whole samples.
+        prepare_model(model, config.model, task, find_trial_samples(model))
     reader.select(task.spec.field_names)
     if is_code(config.model.name) or config.data.collate or config.data.ragged != "pad":
         from mpidl.modeling.custom.settings import check_standard

@@ -91,7 +91,7 @@ def build_standard_step(
     chosen = _build_loss(config, inputs, through, data.train, context)
     loss = task.loss_of_sample(chosen)
     data_ranks = division.data_ranks if division else context
-    evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division)
+    evaluator = open_evaluator(data, task, loss, inputs, config, data_ranks, division)
     if teacher is not None:
         through, loss = teacher.teach(through, loss, task, config.task.distill)
         options = replace(options, through=through)

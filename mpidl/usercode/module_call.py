@@ -42,3 +42,14 @@ class ModuleCall(msgspec.Struct, frozen=True):
     validation_samples: _Count = 0
     is_contiguous: bool | msgspec.UnsetType = msgspec.UNSET  # stored only if it is true
     lazy_shapes: dict[str, _Sizes] | msgspec.UnsetType = msgspec.UNSET
+
+    def resize(self, shape: _Sizes, old_target: _Sizes, new_target: _Sizes) -> ModuleCall | None:
+        """Return the call for another input shape, if its output has the axes that change."""
+        if new_target == old_target:
+            return msgspec.structs.replace(self, shape=shape)
+        pairs = enumerate(zip(old_target, new_target, strict=True))
+        axes = 1 + max(axis for axis, (old, new) in pairs if old != new)
+        if self.output[:axes] != old_target[:axes]:
+            return None
+        output = (*new_target[:axes], *self.output[axes:])
+        return msgspec.structs.replace(self, shape=shape, output=output)

@@ -11,6 +11,7 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from mpidl.extras import load_extra
 from mpidl.nn import Layer
+from mpidl.nn.module_interface import HostBatch
 
 Shape = tuple[int, ...]
 BATCH = "batch"  # name of the dynamic first axis
@@ -105,7 +106,10 @@ class OnnxGraph(OperatorGraph):
     Attributes:
         scope: Name of the layer being converted. Nodes are named `<scope>/<operator>_<number>`.
         bytes: Total size of the constants.
+        examples: Real inputs on which a PyTorch module is traced, if it fails on made-up ones.
     """
+
+    examples: HostBatch | None = None
 
     def __init__(self) -> None:
         self._onnx = load_extra("onnx", ACTIVITY)

@@ -28,7 +28,7 @@ from mpidl.inference.export.tasks import (
     join_rows,
 )
 from mpidl.inference.export.transforms import convert_skip
-from mpidl.inference.export.verify import verify_program
+from mpidl.inference.export.verify import choose_examples, verify_program
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.nn import Model
@@ -119,6 +119,7 @@ def build_program(
         raise _too_large(model.parameters.count * 4)
     check_onnx_task(task)
     graph = OnnxGraph()
+    graph.examples = choose_examples(model, task, dtypes, samples)
     if model.runtime.precision == "float64":  # ONNX Runtime lacks many float64 operators
         graph.data_dtype = np.float64
         if task.spec.fitted.skip:

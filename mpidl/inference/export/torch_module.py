@@ -6,11 +6,14 @@ import io
 import warnings
 from typing import Any
 
+import numpy as np
 import torch
 
 from mpidl.errors import ConfigError
 from mpidl.inference.export.graph import ACTIVITY, BATCH, OPSET, OnnxGraph, Shape, Value
 from mpidl.log import logger
+from mpidl.nn.fields import FieldBatch
+from mpidl.nn.module_interface import HostBatch
 from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
 from mpidl.nn.verify import watch
@@ -90,7 +93,7 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
     """
     require_torch("2.4", "exporting a module to ONNX")
     try:
-        program, findings = _trace(layer, x.shape)
+        program, findings = _trace(layer, x.shape, graph.examples)
     except Exception as error:
         raise ConfigError(
             f"PyTorch cannot export the module: {explain(error)[:400]}",
@@ -116,9 +119,9 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
     return Value(graph.include(program, inputs), layer.output_shape(x.shape))
 
 
-def explain_mismatch(layer: Any, shape: Shape) -> tuple[str, str]:
+def explain_mismatch(layer: Any, shape: Shape, examples: HostBatch | None) -> tuple[str, str]:
     """Return the likely cause of an ONNX model's wrong outputs, if there is one, and a remedy."""
-    _, findings = _trace(layer, shape)
+    _, findings = _trace(layer, shape, examples)
     if lines := [*findings.value_reads, *findings.lengths]:
         return f"a number that {lines[0]} computes in Python has become a constant", TENSOR_CODE
     if findings.changed:
@@ -133,20 +136,31 @@ def _input_dtypes(layer: TorchModule) -> list[str]:
     return ["int64" if is_integer else "float32" for is_integer in flags]
 
 
-def _example(layer: TorchModule, shape: Shape, samples: int) -> tuple[Any, ...]:
-    pairs = zip(layer.field_shapes.values() or [shape], _input_dtypes(layer), strict=True)
-    fill = torch.ones if layer.arguments.needs_samples else torch.zeros
-    return tuple(fill(samples, *size, dtype=getattr(torch, dtype)) for size, dtype in pairs)
+def _make_batch(
+    layer: TorchModule, shape: Shape, samples: int, examples: HostBatch | None
+) -> tuple[torch.Tensor, ...]:
+    """Return a batch of the examples, or else of zeros."""
+    if examples is None:
+        arrays = [np.zeros((1, *size)) for size in layer.field_shapes.values() or [shape]]
+    elif isinstance(examples, FieldBatch):
+        arrays = [examples.arrays[name] for name in layer.field_shapes]
+    else:
+        arrays = [examples]
+    rows = np.arange(samples) % len(arrays[0])
+    pairs = zip(arrays, _input_dtypes(layer), strict=True)
+    return tuple(torch.from_numpy(array[rows].astype(dtype)) for array, dtype in pairs)
 
 
-def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
+def _trace(
+    layer: TorchModule, shape: Shape, examples: HostBatch | None
+) -> tuple[bytes, watch.Findings]:
     """Return a module's serialized ONNX model, and what tracing could not capture."""
     layer.refresh()
     file = io.BytesIO()
     with sandbox(layer.module) as module, warnings.catch_warnings():
         warnings.simplefilter("ignore")
         wrapper = _ChannelsLast(module, layer.arguments).eval()
-        x = _example(layer, shape, watch.BATCH)
+        x = _make_batch(layer, shape, watch.BATCH, examples)
         names = [f"x{index}" for index in range(len(x))]
         if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
             wrapper.choose_precision(x)
@@ -154,7 +168,7 @@ def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
         with torch.no_grad(), ONNX_LOG.replaced(lambda *parts: None):
             torch.onnx.export(
                 wrapper,
-                _example(layer, shape, SAMPLES),
+                _make_batch(layer, shape, SAMPLES, examples),
                 file,
                 opset_version=OPSET,
                 input_names=names,

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.extras import PIP_INSTALL, load_extra
 from mpidl.inference.export.graph import ACTIVITY
@@ -16,9 +17,11 @@ from mpidl.inference.export.probes import list_probes
 from mpidl.inference.export.tasks import RAW, input_name
 from mpidl.log import logger
 from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.samples import to_layer_inputs
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Embedding, Model
 from mpidl.nn.frozen import TORCH
+from mpidl.nn.module_interface import HostBatch
 from mpidl.nn.verify.compare import (
     FLOAT32_TOLERANCE,
     Batch,
@@ -60,15 +63,32 @@ def verify_program(
             remedy="give inputs that the model accepts: --samples DATA",
         ) from error
     if mismatch:
-        raise _mismatch_error(f"the ONNX model {mismatch} in {runtime}", model, runtime)
+        examples = choose_examples(model, task, dtypes, samples)
+        raise _mismatch_error(f"the ONNX model {mismatch} in {runtime}", model, runtime, examples)
 
 
-def _mismatch_error(what: str, model: Model, runtime: str) -> ConfigError:
+def choose_examples(
+    model: Model, task: Task, dtypes: Mapping[str, str], samples: Batch | None
+) -> HostBatch | None:
+    """Return real inputs for tracing a module that fails on made-up ones; None for other models.
+
+    Raises:
+        ConfigError: There are no such samples.
+    """
+    if not task.spec.needs_samples:
+        return None
+    batch = list_probes(task, dtypes, samples)[0].batch
+    return to_layer_inputs(_impute(Inputs(task, model), batch), task, model)
+
+
+def _mismatch_error(
+    what: str, model: Model, runtime: str, examples: HostBatch | None
+) -> ConfigError:
     cause, remedy = "", FALLBACK
     if model.layers[0].kind == TORCH:
         from mpidl.inference.export.torch_module import explain_mismatch
 
-        cause, remedy = explain_mismatch(model.layers[0], model.input_shape)
+        cause, remedy = explain_mismatch(model.layers[0], model.input_shape, examples)
     if runtime != "onnxruntime" and not cause:
         remedy = f"{PIP_INSTALL} onnxruntime, which implements more of ONNX; or {remedy}"
     return ConfigError(f"{what}: {cause}" if cause else what, where=ACTIVITY, remedy=remedy)
@@ -92,13 +112,17 @@ def computes_in_16_bits(model: Model) -> bool:
 
 def run_network(inputs: Inputs, batch: Batch) -> Any:
     """Return the normalized outputs of a model, with its skip path, for a probe."""
+    model = inputs.task.with_skip(inputs.model)
+    return inputs.ops.to_host(model.forward(inputs.features(_impute(inputs, batch)))[0])
+
+
+def _impute(inputs: Inputs, batch: Batch) -> Arrays:
     arrays = dict(batch)
     for field in inputs.spec.features:
         if not (inputs.ids or field.is_integer):
             values = arrays[field.name]
             arrays[field.name] = field.impute(values.astype(np.result_type(values, np.float32)))
-    model = inputs.task.with_skip(inputs.model)
-    return inputs.ops.to_host(model.forward(inputs.features(arrays))[0])
+    return arrays
 
 
 def _open_runtime(program: Any, task: Task) -> tuple[Any, str]:

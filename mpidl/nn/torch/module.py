@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
-from mpidl.errors import FrozenWeightsError, MpidlError
+from mpidl.errors import FrozenWeightsError, MpidlError, ShapeError
 from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.module_interface import TrialRequest
@@ -103,6 +103,7 @@ class TorchModule(Layer, PythonState):
     reports_gradients = True
     blueprint_type = ModuleBlueprint
     phases = 0  # the number of optimizers of `configure_optimizers`, once it is known
+    trial_request = TrialRequest()
     _seen_modes: frozenset[bool] = frozenset()
 
     def __init__(
@@ -190,6 +191,7 @@ class TorchModule(Layer, PythonState):
     def try_with(self, request: TrialRequest) -> None:
         """Give the test passes an interface, and access to real samples."""
         self._blueprint.request(request)
+        self.trial_request = request
 
     def _try(self, shape: Shape) -> ModuleTrial:
         is_first = not self._blueprint.trials
@@ -503,9 +505,22 @@ class TorchModule(Layer, PythonState):
             call = partial(self.arguments.call, self._run, inputs)
             self._run_forward(this, call, "the forward pass", train=train)
             y = self._to_array(this.result)
+        if self.recalled is not None and self.arguments.needs_samples:
+            self._check_untried_output(x, y)
         if this.absent:
             y = y[:0]
         return y, partial(self._propagate, this, inputs)
+
+    def _check_untried_output(self, x: Array, y: Array) -> None:
+        """Compare a batch's outputs with a shape that no test pass could confirm."""
+        trial = self._trial
+        if x.shape[1:] == trial.input.shape and y.shape[1:] != trial.output:
+            raise ShapeError(
+                f"the module must return samples of shape {trial.output} (channels last) for "
+                f"these inputs, got {y.shape[1:]}",
+                where=self.title,
+                remedy="use the code and the sample shapes of the run",
+            )
 
     def _propagate(self, this: ModulePass, inputs: Any, dy: Array) -> Array | None:
         """Run the backward pass from the gradient of the outputs."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -14,20 +15,23 @@ from mpidl.backend import Array, Ops
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.settings import read_stored_config, reject_hand_built
 from mpidl.comm.context import Context
-from mpidl.config import TrainConfig
+from mpidl.config import Config
 from mpidl.data import Reader
 from mpidl.data.admission import DataAccess, manifest_digest
 from mpidl.data.schema.axes import channel_shape
+from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.frozen import as_saved, read_external
 from mpidl.modeling.inputs import Inputs, Scale, warn_of_other_grids
 from mpidl.modeling.python_state import load_python_state
+from mpidl.modeling.samples import offer_samples
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.layers.skip_path import outer_dtype
 from mpidl.nn.model import ModelBackward
+from mpidl.nn.module_interface import TrialSamples
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.distill import DistillConfig, DistilledLoss
 from mpidl.task.transforms import InputTransforms
@@ -41,6 +45,7 @@ class Teacher:
     Args:
         precision: The compute precision, which is the student's.
         model: The student.
+        offer: Returns training samples, for a module that fails on made-up ones.
 
     Attributes:
         config: The configuration that the teacher was trained with.
@@ -51,7 +56,14 @@ class Teacher:
         CheckpointError: The checkpoint does not match its own model.
     """
 
-    def __init__(self, saved: ckpt.Checkpoint, precision: str, task: Task, model: Model) -> None:
+    def __init__(
+        self,
+        saved: ckpt.Checkpoint,
+        precision: str,
+        task: Task,
+        model: Model,
+        offer: Callable[[Task], TrialSamples | None],
+    ) -> None:
         where = str(saved.path)
         reject_hand_built(saved.meta, saved.path)
         self.config = read_stored_config(saved.meta, saved.path)
@@ -61,8 +73,11 @@ class Teacher:
         warn_of_other_grids(task.spec, spec, "the teacher")
         teacher_task = self.config.task.create(spec)
         self.ops = model.ops
+        samples = offer(teacher_task) if spec.needs_samples else None
         with as_saved(saved.meta):
-            self.model = build_for_data(self.config.model, teacher_task, model.ops, precision)
+            self.model = build_for_data(
+                self.config.model, teacher_task, model.ops, precision, samples=samples
+            )
         if self.model.takes_ids != model.takes_ids:
             raise _refused("one model takes integer inputs, the other floats", where)
         self._load(saved)
@@ -194,18 +209,19 @@ class TaughtForward:
 
 
 def open_teacher(
-    config: DistillConfig, train: TrainConfig, access: DataAccess, inputs: Inputs, context: Context
+    config: Config, reader: Reader | Mixture, access: DataAccess, inputs: Inputs, context: Context
 ) -> Teacher:
     """Load the teacher that `task.distill` names. Collective.
 
     Args:
-        train: The student's `[train]` settings.
+        config: The student's settings.
+        reader: The student's training data.
         inputs: The student's inputs and model.
 
     Raises:
         MpidlError: The teacher cannot be loaded or does not match the student; on all ranks.
     """
-    run, task = config.run, inputs.task
+    run, task, train = config.task.distill.run, inputs.task, config.train
     with context.fail_together("checking the teacher"):
         if task.soft is None:
             raise _refused(f"the task {task.spec.task!r} does not support a teacher", run)
@@ -224,7 +240,8 @@ def open_teacher(
 
     saved = ckpt.load_for(context, read, f"loading the teacher {run}")
     with context.fail_together("building the teacher"):
-        teacher = Teacher(saved, train.precision, task, inputs.model)
+        offer = partial(offer_samples, reader, config=config)
+        teacher = Teacher(saved, train.precision, task, inputs.model, offer)
     logger.status(
         f"teacher: {teacher.config.model.name}, {teacher.model.parameters.count:,} parameters, "
         f"of {saved.path}"
