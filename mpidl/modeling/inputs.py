@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 from numpy.typing import ArrayLike, NDArray
 
 from mpidl.backend import Array, Ops
@@ -60,12 +60,17 @@ SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels
 
 def _find_arguments(manifest: Manifest, config: Config) -> FieldArguments | None:
     """Return the arguments of a model that gets its input fields separately; else None."""
-    arguments: FieldArguments | None = getattr(config.model.chosen, "arguments", None)
+    model = config.model.chosen
+    features = [name for name, field in manifest.fields.items() if field.role == "feature"]
+    arguments: FieldArguments | None = getattr(model, "arguments", None)
+    wanted = config.data.feature or [n for n, f in manifest.fields.items() if f.role != "label"]
+    has_several = not isinstance(wanted, str) and len(wanted) > 1
+    if has_several and hasattr(model, "find_arguments"):
+        arguments = model.find_arguments(asdict(config.model.options))
     if arguments is not None or config.data.feature or config.task.name == "rollout":
         return arguments
     # `forward(x, mask=None)` takes one array, unless the dataset has features of both names.
-    arguments = getattr(config.model.chosen, "all_arguments", None)
-    features = [name for name, field in manifest.fields.items() if field.role == "feature"]
+    arguments = getattr(model, "all_arguments", None)
     chosen = arguments.choose(features, None) if arguments else ()
     return arguments if len(chosen) > 1 and set(chosen) <= set(features) else None
 

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -34,6 +34,9 @@ from mpidl.usercode.construction import construction_options
 from mpidl.usercode.opened import project_files, record_files, report_changed_files
 from mpidl.usercode.signature import CustomOptions, make_options, parameters_of
 from mpidl.usercode.stored_models import bind_stored
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.tensors import Arguments
 
 GIVEN = {"input_shape": "the shape of a sample", "outputs": "the number of classes or channels"}
 TAKEN = dict.fromkeys(("name", "size", "weights", "code"), "a setting of every model")
@@ -123,6 +126,20 @@ def _call_for_layers(make: partial[Any]) -> list[Layer] | None:
     return list(layers) if is_sequence and all(isinstance(item, Layer) for item in layers) else None
 
 
+def _infer_arguments(module: object) -> FieldArguments | None:
+    """Return the arguments of a PyTorch module that cannot be called with one tensor."""
+    torch = sys.modules.get("torch")
+    if torch is None or not isinstance(module, torch.nn.Module):
+        return None
+    from mpidl.patches import private
+
+    is_wrapped = "forward" in vars(module) or type(module).__call__ is not torch.nn.Module.__call__
+    if is_wrapped or private.forward_pre_hooks(module):  # these may supply the other arguments
+        return None
+    arguments = FieldArguments.of(type(module))
+    return arguments if arguments and arguments.names else None
+
+
 class OwnModel:
     """Adapts a user's module class or function to the `ModelFunction` interface.
 
@@ -146,6 +163,7 @@ class OwnModel:
         self.split: Mapping[str, Split] = getattr(function, "split", {})
         self.arguments = FieldArguments.of(function)
         self.all_arguments = self.arguments or FieldArguments.of(function, counts_optional=True)
+        self._inferred: dict[str, FieldArguments | None] = {}  # by the options of a function
         self._opened_on_import = self._opened = code.opened_files()
         self._names = set(parameters_of(function))
         taken = TAKEN | dict.fromkeys(self._positional(), "")
@@ -205,7 +223,22 @@ class OwnModel:
                     remedy = "remove it, or make it an argument of the function"
                     raise self._error(what, f"model.{name}", remedy)
                 return layers
-        return self._as_layers(make, shape, fields, settings)
+        return self._as_layers(make, shape, self._arguments_for(fields, options), settings)
+
+    def find_arguments(self, options: Mapping[str, Any]) -> FieldArguments | None:
+        """Return `arguments`, also for a function that must be called to show its module."""
+        is_function = not inspect.isclass(self.function)
+        if self.arguments or not is_function or self._positional() or self._missing(options):
+            return self.arguments
+        if repr(options) not in self._inferred:
+            self._make_without_data(options)
+        return self._inferred[repr(options)]
+
+    def _make_without_data(self, options: Mapping[str, Any]) -> object:
+        """Return a disposable result of a function that needs no sizes of the data."""
+        result = _make_disposable(partial(self._run, **self._split_options(options)[0]))
+        self._inferred[repr(options)] = _infer_arguments(result)
+        return result
 
     def runs_in_pytorch(self, options: Mapping[str, Any]) -> bool | None:
         """Return whether the model is an unconverted module; None if only building it can tell."""
@@ -226,8 +259,7 @@ class OwnModel:
             return defines(self.function, method)
         if self._positional() or self._missing(options):
             return False
-        make = partial(self._run, **self._split_options(options)[0])
-        return defines(_make_disposable(make), method)
+        return defines(self._make_without_data(options), method)
 
     def plain_module(self, options: Mapping[str, Any]) -> Any:
         """Construct the PyTorch module itself, for inference without a run.
@@ -323,25 +355,25 @@ class OwnModel:
         self,
         make: Callable[[], Any],
         shape: Any,
-        fields: Mapping[str, Shape],
+        arguments: Arguments | None,
         settings: dict[str, Any],
     ) -> list[Layer]:
         """Wrap the module in a layer or convert it to mpidl layers, per `model.kernels`."""
         kernels = settings.pop("kernels", "pytorch")
         stored = _stored_kernels.get()[0]
         if "pytorch" in (kernels, stored):
-            return [self._as_layer(make, fields, settings)]
+            return [self._as_layer(make, arguments, settings)]
         load_extra("torch", f"the model {self.code.name!r}")
         construction_options().spare = None  # the conversion compares several instances
         try:
             only_if_faster = kernels == "auto" and not stored
-            layers = self._convert(make, shape, fields, settings, only_if_faster=only_if_faster)
+            layers = self._convert(make, shape, arguments, settings, only_if_faster=only_if_faster)
             layers[0].remark = "the model computes with the kernels of mpidl"
             return layers
         except MpidlError as error:
             if kernels == "mpidl":
                 raise
-            layer = self._as_layer(make, fields, settings)
+            layer = self._as_layer(make, arguments, settings)
             layer.remark = f"the model computes in PyTorch: {error.where}: {error.what}"
             return [layer]
 
@@ -349,7 +381,7 @@ class OwnModel:
         self,
         make: Callable[[], Any],
         shape: Any,
-        fields: Mapping[str, Shape],
+        arguments: Arguments | None,
         settings: dict[str, Any],
         *,
         only_if_faster: bool,
@@ -364,11 +396,11 @@ class OwnModel:
         if settings.get("compile"):
             what = "model.compile cannot be used with mpidl's kernels"
             raise self._error(what, "model.compile", 'set model.kernels = "pytorch"')
-        if fields:
-            shape = (sum(map(math.prod, fields.values())),)
+        if arguments:
+            shape = (sum(map(math.prod, arguments.fields.values())),)
         keywords = {
             "synchronized": settings.get("synchronized", True),
-            "arguments": self._arguments_for(fields),
+            "arguments": arguments,
             "check": _stored_kernels.get()[1],
         }
         counterpart = OwnCounterpart(make, shape, self.code.name, **keywords)
@@ -376,17 +408,21 @@ class OwnModel:
             check_speed(counterpart.make_layers(), shape, self.code.name)
         return counterpart.make_layers()
 
-    def _arguments_for(self, fields: Mapping[str, Shape]) -> Any:
+    def _arguments_for(
+        self, fields: Mapping[str, Shape], options: Mapping[str, Any]
+    ) -> Arguments | None:
         """Return the mapping of fields to module arguments, or None for one tensor."""
+        declared = (self.all_arguments or self.find_arguments(options)) if fields else None
+        if declared is None:
+            return None
+        load_extra("torch", f"the model {self.code.name!r}")
         from mpidl.nn.torch.tensors import Arguments
 
-        if self.all_arguments is None or not fields:
-            return None
-        names = self.all_arguments.match(list(fields), self.code.name)
+        names = declared.match(list(fields), self.code.name)
         return Arguments(dict(fields), names, getattr(fields, "dtypes", {}))
 
     def _as_layer(
-        self, make: Callable[[], Any], fields: Mapping[str, Shape], settings: Mapping[str, Any]
+        self, make: Callable[[], Any], arguments: Arguments | None, settings: Mapping[str, Any]
     ) -> Layer:
         torch = load_extra("torch", f"the model {self.code.name!r}")
 
@@ -401,7 +437,7 @@ class OwnModel:
         from mpidl.nn.torch.module import TorchModule
         from mpidl.nn.torch.tensors import Arguments
 
-        options, arguments = dict(settings), self._arguments_for(fields)
+        options = dict(settings)
         if options.pop("series_channels_first", False):
             arguments = replace(arguments or Arguments(), transposes_series=True)
         return TorchModule(make_module, self.code.name, arguments, **options)

@@ -232,3 +232,17 @@ def test_a_head_that_the_loss_ignores_is_named_or_keeps_its_weights(train, extra
     shutil.rmtree("run")
     assert not main(["train", "run.toml", "--set", "optim.weight_decay=0"])
     assert is_named != torch.equal(weight, mpidl.load("run").module.b.weight)
+
+
+@pytest.mark.parametrize("options", ["", "--set task.name=regression"])
+@pytest.mark.parametrize("head", ["make()", "make(outputs) -> Net", "make(outputs)"])
+def test_a_function_may_return_a_module_with_several_inputs(train, head, options, monkeypatch):
+    monkeypatch.setitem(globals(), "NET", f"{NET}\ndef {head}:\n    return Net()\n")
+    is_unknown = head == "make(outputs)"
+    options += " --set model.name=net.py:make" + ' --set data.feature=["x"]' * is_unknown
+    text = train("self.a(h + self.table(site - 1))", options=options, fails=is_unknown)
+    if is_unknown:
+        assert "annotate its result" in text and "correct the code" not in text
+    else:
+        expected = in_units(call_plainly(draw()))
+        assert mpidl.load_model("run")(draw()) == pytest.approx(expected, rel=1e-5)

@@ -18,6 +18,7 @@ _PACKAGE = f"{Path(__file__).parents[3]}/"
 _CALL_WRAPPERS = ("torch/nn/modules/module.py", "torch/utils/_contextlib.py")
 _SHAPE = re.compile(r"shape|channel|size of tensor|dimension|\dD input|Sizes of tensors")
 _INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|found Long|got Long")
+_MISSING = re.compile(r"forward\(\) missing \d+ required")
 _STRIDES = re.compile(r"contiguous|size and stride|stride 1")
 _GPU = re.compile(r"cuda|cudnn|gpu|nvidia|rocm|triton|xpu|\bhip\b", re.IGNORECASE)
 _HALF = re.compile(r"half|bfloat16|float16|dtype|scalar ?type", re.IGNORECASE)
@@ -40,6 +41,14 @@ def is_shape_mismatch(error: BaseException) -> bool:
     return isinstance(error, RuntimeError | ValueError | IndexError) and bool(
         _SHAPE.search(str(error))
     )
+
+
+def lacks_arguments(error: Exception) -> bool:
+    """Return whether mpidl's own call of `forward` has omitted required arguments."""
+    if not (isinstance(error, TypeError) and _MISSING.search(str(error))):
+        return False
+    files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    return all(file.startswith(_PACKAGE) or file.endswith(_CALL_WRAPPERS) for file in files)
 
 
 def wants_integers(error: Exception) -> bool:
