@@ -191,8 +191,12 @@ run = mpidl.fit("""
 @pytest.mark.slow
 @pytest.mark.slurm
 @pytest.mark.timeout(900)
-def test_an_unequal_ensemble_crosses_two_time_limits(terminal, slurm_conf):
+@pytest.mark.parametrize(
+    "submit", ["sbatch train.sbatch", "mpidl submit --ranks-per-node 2 --time 10"]
+)
+def test_an_unequal_ensemble_crosses_two_time_limits(terminal, slurm_conf, submit):
     copy_examples(terminal)
+    terminal.run("python simulate.py")
     terminal.env["SLURM_CONF"] = str(slurm_conf)
     (terminal.folder / "torch.py").unlink()
     program = terminal.folder / "ensemble.py"
@@ -203,11 +207,12 @@ def test_an_unequal_ensemble_crosses_two_time_limits(terminal, slurm_conf):
         .replace("parameters = ", "pathlib.Path(f'finished-{member}').touch()\nparameters = ")
         .replace(":.4f", ":.9f")
     )
-    job = terminal.run("sbatch train.sbatch ensemble.py").split()[-1]
+    job = re.search(r"job (\d+)", terminal.run(f"{submit} ensemble.py"))[1]
     reach_time_limit(terminal, job)
     (terminal.folder / "paused").unlink()
     ended = pass_time_limit(terminal, job)
-    output = (terminal.folder / f"heat-{job}.out").read_text()
+    output = Path(ended["StdOut"]).read_text()
     assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "2"), output
+    assert "is behind" not in output and "mpidl: error" not in output, output
     whole = terminal.run("rm -r runs; mpirun -n 2 python ensemble.py")
     assert re.search("largest error.*", whole)[0] in output
