@@ -24,6 +24,12 @@ from mpidl.inference.export.formats import (
 from mpidl.log import logger
 from mpidl.options import OneOf, Rate
 
+LEVELS_OFF = (
+    "the outputs level off near the ends of the training data's range, because of data.ramps or "
+    "data.robust; if the model must extrapolate, train it with data.ramps = 0 and "
+    "data.robust = false"
+)
+
 
 class ExportCommand(Command, frozen=True):
     """Options of `mpidl export`.
@@ -98,6 +104,8 @@ class ExportCommand(Command, frozen=True):
                 warn_of_private_names(predictor)
                 if opener := predictor.spec.opener:
                     logger.notice(describe_expected_input(opener))
+                if (table := predictor.spec.fitted.table) and (table.ramps or table.is_limited):
+                    logger.notice(LEVELS_OFF)
                 return written, exporter.parameters or predictor.model.parameters.count
 
         written, parameters = context.on_root(export, f"writing {self.output}", tuple[str, int])

@@ -532,7 +532,10 @@ def _match_task_and_model(
     warn_of_unresolved_labels(task, model, 'set train.precision = "float64"')
     names = [n for n in task.spec.field_names if reader.fields[n].dtype in ("float16", "float32")]
     if names and model.parameters.dtype == "float64":
-        logger.info(f"the model computes in float64, but {', '.join(names)} are stored in float32")
+        logger.info(
+            f"the model computes in float64, but {', '.join(names)} are stored in float32; to keep "
+            "all digits, shard float64 arrays instead of a table"
+        )
     return task, model
 
 

@@ -14,6 +14,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
+from mpidl.data.schema.column_units import describe_other_units, list_units
 from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import SeriesPlan
@@ -327,12 +328,14 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
     if fields.labels:
         several = fields.labels if len(fields.labels) > 1 else ()
         known["label"] = {"role": "label", "columns": several, "class_names": layout.class_names}
+    known_units = list_units(roles.plan)
+    warnings = describe_other_units(table.file.units, known_units, table.where, "the training data")
     return Source(
         rows,
         read,
         known,
         candidates=candidates,
-        notes=(*table.file.notes, *layout.notes),
+        notes=(*table.file.notes, *layout.notes, *warnings),
         column=column,
         values=_exact_values(table, layout, rows, columns),
         places=_describe_places(table, layout, rows, columns),

@@ -13,13 +13,14 @@ import numpy as np
 import pyarrow as arrow
 import pyarrow.compute as compute
 
+from mpidl.data.schema.column_units import describe_other_units
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import Roles
 from mpidl.data.tables.arrays import to_arrow
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.data.tables.columns.encoding import Encoder, spell
 from mpidl.data.tables.columns.kinds import Column, decide, find_marks, is_id, plan_numbers
-from mpidl.data.tables.columns.names import is_same_unit, match_names
+from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.scan import WantedColumn, read_whole, scan_columns
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.stored import HeldTable, is_array
@@ -51,7 +52,8 @@ class UnitedTable(HeldTable):
             known = {name: self.units.get(name, "") for name in first}
             renames = match_names(file.names, known, roles.plan.names)
             view = file.renamed([renames.get(name, name) for name in file.names])
-            notes += (*file.notes, *_note_units(path, view.units, self.units))
+            notes += file.notes
+            notes += describe_other_units(view.units, self.units, path.name, "an earlier file")
             self.units = {**view.units, **self.units}
             tables.append(_read_columns(view, roles, str(path)))
         if key := _shared_key(tables):
@@ -107,16 +109,6 @@ def _shared_key(tables: Sequence[Mapping[str, Any]]) -> str:
     if not all(cells.equals(each[0]) for each in columns.values() for cells in each):
         return ""
     return next((n for n, each in columns.items() if len(each[0].unique()) == len(each[0]) > 1), "")
-
-
-def _note_units(path: Path, file_units: Mapping[str, str], units: Mapping[str, str]) -> list[str]:
-    """Return a note for each column whose unit differs from the earlier files."""
-    return [
-        f"column {name!r} is in {unit!r} in {path.name}, and in {units[name]!r} before: its "
-        "numbers are not converted"
-        for name, unit in file_units.items()
-        if not is_same_unit(unit, units.get(name, ""))
-    ]
 
 
 def _read_columns(file: TableFile, roles: Roles, where: str) -> dict[str, Any]:

@@ -1,5 +1,7 @@
 """Files and names as people have them: edited images, pandas' index column, mistyped runs."""
 
+import re
+import subprocess
 from pathlib import Path
 
 import numpy as np
@@ -91,3 +93,57 @@ def test_categories_in_a_typed_column_take_effect_or_warn(codes, capsys):
         assert not main(f"{line}class".split())
     with Reader("label") as reader:
         assert set(reader.read([(0, 90)])["label"]) == {0, 1, 2}
+
+
+def write_speeds(name, unit, other="K"):
+    rows = [f"{n * 7 % 11}.5 {n % 3}.5 {n % 5}.25" for n in range(40)]
+    Path(name).write_text("\n".join(["speed unused y", f"({unit}) ({other}) (kW)", *rows]))
+
+
+@pytest.mark.parametrize("unit", ["rad/s", "RPM"])
+def test_a_line_with_other_units_gets_one_warning_on_each_route(unit, capsys):
+    def count_warnings(line):
+        assert not main(line.split())
+        err = " ".join(capsys.readouterr().err.split())
+        return err.count(f"warning: column 'speed' is in {unit!r}") + err.count("'unused' is in")
+
+    write_speeds("a.txt", "rpm")
+    write_speeds("b.txt", unit)
+    write_speeds("c.txt", unit, "C")
+    Path("run.toml").write_text(
+        'data.train = "a"\nmodel.name = "mlp"\noptim.lr = 1e-4\ntrain.global_batch = 20'
+    )
+    shard = "shard --feature speed --label y"
+    for line in (f"{shard} a.txt --out a", f"{shard} c.txt --out c"):
+        assert not count_warnings(line)
+    routes = [
+        f"{shard} a.txt b.txt --out both",
+        "shard c.txt --like a --out like",
+        "train run.toml --set train.output=run --set data.validation=c",
+        'train run.toml --set train.output=mixed --set data.train=["a","c"]',
+        "predict run c.txt --out file.csv",
+        "predict run c --out dataset.csv",
+    ]
+    assert [count_warnings(line) for line in routes] == [unit != "RPM"] * len(routes)
+
+
+def test_a_second_header_is_one_error_whose_remedy_works(capsys):
+    numbers = "1 2 3 4 5"
+    rows = [" ".join(f"{n * k % 13}.5" for k in range(1, 6)) for n in range(60)]
+    head = [numbers, "model zones mass z age", "1 60 2.0 0.02 1e9", "", numbers, "r t rho p y"]
+    Path("a.txt").write_text("\n".join(head + rows))
+    assert main(["look", "a.txt"])
+    error = capsys.readouterr().err
+    assert "several headers" in error and error.count("\n") <= 3
+    assert not main(["shard", "a.txt", "--header-row", "6", "--label", "y", "--out", "data"])
+    assert len(Reader("data")) == len(rows)
+
+
+def test_the_remedy_for_a_fortran_exponent_keeps_the_number(capsys):
+    rows = [f"{n * 7 % 11}.5E-01 {n}.25E+00" for n in range(40)]
+    Path("a.txt").write_text("\n".join(["x y", *rows, "-1.25-105 2.5E+00"]))
+    assert main(["shard", "a.txt", "--label", "y", "--out", "data"])
+    command = re.search("sed .*'", capsys.readouterr().err)[0]
+    subprocess.run(f"{command} a.txt > b.txt", shell=True, check=True)
+    expected = [*(n * 7 % 11 / 10 + 0.05 for n in range(40)), -1.25e-105]
+    assert np.loadtxt("b.txt", skiprows=1)[:, 0] == pytest.approx(expected, rel=1e-9, abs=0)

@@ -54,6 +54,7 @@ _NO_DATA = (
     "skip lines that hold no data with --skip-rows N (and --header-row N for the line with the "
     "names), --skip-footer N or --comment PREFIX"
 )
+_FORTRAN_EXPONENT = re.compile(r"[-+]?\d?\.\d+[-+]\d{3}")  # 1.5-105
 # A detection limit, "not detected", or a commented-out number
 NO_CODE = re.compile(r"(?i)[<>≤≥%#] ?[-=]?\.?\d.*|(n\.?d|b\.?d\.?l?|<?lo[dq]|trace)\.?")
 _WORD_OR_GAP = {"None", "none", "NONE", "Na", "-"}
@@ -411,7 +412,12 @@ def no_number(column: Column) -> DataError:
     kind = next(kind for kind in ("word", "date", "gap") if kind in profile.first)
     numbers = profile.plain + profile.written
     remedy: str = "the column must hold numbers, or true and false, but none of its cells does"
-    if numbers:
+    if _FORTRAN_EXPONENT.fullmatch(profile.first[kind][1].strip()):
+        remedy = (
+            "Fortran omits the E of a three-digit exponent; insert it, as with "
+            r"sed -E 's/(\.[0-9]+)([-+][0-9]{3})/\1E\2/g'"
+        )
+    elif numbers:
         remedy = (
             f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; "
             "or "

@@ -36,6 +36,7 @@ from mpidl.errors import DataError
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option, Phrase
 
+MIN_NAMES = 4  # different strings in a line that is reported as a header, not cell by cell
 FEATURES = ("number", "word", "class")  # kinds that features can have
 _MONTHS = "%Y%m"  # numbers such as 202401 are dates only in a time series
 _IMPUTE = MessageText(Phrase("shard", "shard"), " with ", IMPUTE)
@@ -112,7 +113,7 @@ class Planner(NamedTuple):
             with collect_error(errors):
                 self._check_feature(name, plans[name])
         if errors:
-            raise combine_errors(errors[:MAX_ONE_HOT])
+            raise self._find_line_of_names(errors) or combine_errors(errors[:MAX_ONE_HOT])
         if not features and not (labels and self.roles.plan.series):  # past labels are features
             raise DataError(
                 "has no other column that can be a feature" if labels else "has no features",
@@ -131,6 +132,23 @@ class Planner(NamedTuple):
                     remedy="rename it",
                 )
         return self._layout(plans, tuple(labels), features, tuple(arrays))
+
+    def _find_line_of_names(self, errors: Sequence[DataError]) -> DataError | None:
+        """Return one error if the failed columns have different strings in the same line."""
+        profiles = [self.profiles.get(str(error.column)) for error in errors]
+        cells = [p.first["word"] for p in profiles if p and p.plain and "word" in p.first]
+        places, strings = {place for place, _ in cells}, {string for _, string in cells}
+        is_one_line = len(places) == 1 and min(places).startswith("line")
+        if not is_one_line or 2 * len(strings) <= len(errors) or len(strings) < MIN_NAMES:
+            return None
+        place, string = cells[0]
+        return DataError(
+            f"{place} has strings such as {string[:40]!r} in {len(cells)} numeric columns, so the "
+            "file may have several headers",
+            file=self.where,
+            remedy="add --header-row N, where N is the number of the line with the column names "
+            "directly above your data; or skip lines with --skip-rows N or --comment PREFIX",
+        )
 
     def _decide_all(
         self, names: Sequence[str], arrays: Sequence[str], errors: list[DataError]

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from unicodedata import normalize
 
-from mpidl.data.schema.plan_options import SCALED
+from mpidl.data.schema.column_units import is_same_unit, normalize_spelling
 
 UNIT = re.compile(r"(.*\S)\s*(?:\[([^\[\]]*)\]|\(([^()]*)\))")  # height [m], height (m)
 
@@ -44,21 +43,10 @@ def match_names(
     return renames
 
 
-def is_same_unit(unit: str, other: str) -> bool:
-    """Return whether two units are spelled the same, or either is unknown."""
-    is_garbled = "\ufffd" in unit + other  # mpidl 0.2 stored Windows-1252 units like this
-    return not unit or other in ("", SCALED) or is_garbled or _plain(unit) == _plain(other)
-
-
 def _by_plain(names: Iterable[str]) -> dict[str, list[str]]:
     """Group names by their normalized form without the unit."""
     groups: dict[str, list[str]] = {}
     for name in names:
         bare = UNIT.fullmatch(name)
-        groups.setdefault(_plain(bare[1] if bare else name), []).append(name)
+        groups.setdefault(normalize_spelling(bare[1] if bare else name), []).append(name)
     return groups
-
-
-def _plain(text: str) -> str:
-    """Normalize case, spaces, underscores and a leading "%", which may be a comment prefix."""
-    return re.sub(r"[\s_]+", " ", normalize("NFC", text)).strip().casefold().removeprefix("%")
