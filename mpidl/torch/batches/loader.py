@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -14,28 +15,39 @@ from torch.utils.data import Subset
 from mpidl import distributed as dist
 from mpidl.compat import differences
 from mpidl.data.custom.hashes import SampleHash
+from mpidl.data.custom.seeding import private_generators
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
-from mpidl.torch.batches.resumable import LoaderEpoch, ResumableLoader, copy_loader, draw_base_seed
+from mpidl.torch.batches.resumable import (
+    LoaderEpoch,
+    ResumableLoader,
+    copy_loader,
+    count_batches,
+    draw_base_seed,
+)
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import WeightedEpoch, batch_weights, local_range
 from mpidl.torch.gradients.guard import batch_problem
 
+ENDLESS = 10**9  # samples of an epoch, whose indices would take 40 GB on each rank
+LONG = 1 << 22  # samples that are drawn before a sampler's length is queried
+CHUNK = 1 << 14  # samples
 KNOWN_SEEDS = 256  # the latest base seeds, among which a loader recognizes a repeated one
 
 
 class RankBatches:
     """A batch sampler for this rank's part of each batch.
 
-    Rank 0 draws all batches at the start of an epoch, so the seeds need not agree.
+    Rank 0 draws all batches at the start of an epoch, so the seeds need not agree. It draws an
+    epoch of `ENDLESS` or more samples in chunks.
 
     Args:
         batches: The batch sampler of the original loader.
 
     Attributes:
-        sizes: The sizes of the global batches of the latest epoch.
+        sizes: The sizes of the global batches that were drawn in the latest epoch.
     """
 
     def __init__(self, batches: Any) -> None:
@@ -46,17 +58,57 @@ class RankBatches:
         """Return the number of batches of an epoch."""
         return len(self._batches)
 
-    def draw(self) -> list[list[int]]:
-        """Return the global batches of a new epoch. Collective."""
-        drawn = [list(map(int, batch)) for batch in self._batches] if dist.rank() == 0 else None
-        batches: list[list[int]] = dist.broadcast_object(drawn)
+    def draw(self) -> Iterable[list[int]]:
+        """Return the global batches of a new epoch. Collective, also while they are iterated."""
+        source = iter(self._batches if dist.rank() == 0 else ())
+        drawn = self._draw_start(source) if dist.rank() == 0 else None
+        batches: list[list[int]]
+        batches, is_complete = dist.broadcast_object(drawn)
         self.sizes = [len(batch) for batch in batches]
-        return batches
+        return batches if is_complete else chain(batches, _draw_chunks(source, self.sizes))
+
+    def _draw_start(self, source: Iterator[Iterable[int]]) -> tuple[list[list[int]], bool]:
+        """Return the batches that begin an epoch, and whether they are all of them."""
+        batches = _take_samples(source, LONG)
+        if sum(map(len, batches)) < LONG:
+            return batches, True
+        # Only a long epoch justifies this call, since `__len__` may draw an epoch itself.
+        with private_generators():
+            samples = count_batches(self._batches) * len(batches[0])
+        if samples >= ENDLESS:
+            return batches, False
+        batches += _take_samples(source, samples + LONG)
+        if (following := next(source, None)) is not None:
+            logger.warning(
+                "the sampler may be endless, but rank 0 draws a whole epoch before its first "
+                "batch\n  what to do: if it is endless, let its __len__ return 10**10, so that it "
+                "is drawn in chunks"
+            )
+            batches += [list(map(int, batch)) for batch in chain([following], source)]
+        return batches, True
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield this rank's part of each global batch."""
         for batch in self.draw():
             yield _part_of(batch, dist.rank(), dist.size())
+
+
+def _take_samples(source: Iterator[Iterable[int]], samples: int) -> list[list[int]]:
+    """Return the next batches, until they have this many samples or `source` ends."""
+    batches = []
+    for batch in source:
+        batches.append(list(map(int, batch)))
+        samples -= len(batches[-1])
+        if samples <= 0:
+            break
+    return batches
+
+
+def _draw_chunks(source: Iterator[Iterable[int]], sizes: list[int]) -> Iterator[list[int]]:
+    """Yield rank 0's further batches, and append their sizes. Collective."""
+    while chunk := dist.broadcast_object(_take_samples(source, CHUNK)):
+        sizes.extend(map(len, chunk))
+        yield from chunk
 
 
 def _part_of(batch: list[Any], rank: int, size: int) -> list[Any]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -58,6 +59,16 @@ def _rank_and_size() -> list[int]:
 def draw_base_seed(generator: torch.Generator | None) -> int:
     """Draw the number from which a DataLoader derives the seeds of its workers."""
     return int(torch.empty((), dtype=torch.int64).random_(generator=generator))
+
+
+def count_batches(batches: Iterable[object]) -> int:
+    """Return the length of a loader or a batch sampler, up to `sys.maxsize`; 0 if it has none."""
+    try:
+        return length_hint(batches)
+    except NotImplementedError:
+        return 0
+    except OverflowError:
+        return sys.maxsize
 
 
 def _warn_on_first_rank(text: str) -> None:
@@ -308,7 +319,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         if self.is_stream:
             ranks = _rank_and_size()[1] if self._splits_stream else 1
             return {"workers": self.num_workers, "batch_size": self.batch_size, "ranks": ranks}
-        return {"batches": length_hint(self)}
+        return {"batches": count_batches(self)}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the batches that were yielded, with the seed and the epoch."""
