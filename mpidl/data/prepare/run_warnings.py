@@ -26,6 +26,11 @@ MIN_RUN_STEPS = 3  # on average; shuffled rows ascend for 2 steps
 INTERLEAVED = 0.25  # the fraction of the steps at which interleaved runs alternate, at least
 MIN_SNAPSHOTS = 4  # files or groups
 MAX_LEAD_RATIO = 2.0  # between the 95th and the 5th percentile
+STORED_ORDER = (
+    "without a time or run field, --frames takes all samples as one series in their stored order. "
+    "If several ranks have called append, their samples alternate; then write a field that "
+    "identifies each run, and add --read NAME=series"
+)
 
 
 def _read_run_columns(steps: Source, *given: str) -> Iterator[tuple[str, Indices]]:
@@ -45,15 +50,26 @@ def _number_stretches(times: np.ndarray) -> Indices:
     return stretches if (stretches[-1] + 1) * MIN_RUN_STEPS <= len(times) else 0 * stretches
 
 
-def warn_of_windows(steps: Source, windows: Source, group: str) -> list[WarningText]:
-    """Return the warnings about the result of `cut_series`; `group` is the value of --group."""
+def warn_of_windows(steps: Source, windows: Source, group: str) -> list[str]:
+    """Return the messages about the result of `cut_series`; `group` is the value of --group."""
     ordered = windows.places.windows if windows.places else None
     if windows.places is None or ordered is None or (cut := windows.cut) is None:
         return []
     is_dated = bool(windows.places.calendar)
     text = _describe_mixing(steps, ordered, cut, group, is_dated=is_dated)
     text = text or _describe_leads(steps, ordered, cut, is_dated=is_dated)
-    return [WarningText(text)] if text else []
+    if text:
+        return [WarningText(text)]
+    return [STORED_ORDER] if ordered.times is None and _is_one_stored_series(steps, group) else []
+
+
+def _is_one_stored_series(steps: Source, group: str) -> bool:
+    """Return whether nothing tells the runs apart in a dataset, which several ranks may write."""
+    series = (steps.plan or OPEN).series
+    if steps.places is None or (series and (series.by or series.within)):
+        return False
+    is_dataset = Path(steps.places.blocks.paths[0], NAME).exists()
+    return is_dataset and next(_read_run_columns(steps, group), None) is None
 
 
 def _describe_mixing(

@@ -90,6 +90,8 @@ def _lists_axes(at: object, size: Shape, whole: Shape) -> bool:
 def _place_axis(name: str, at: object, size: int, length: int) -> AxisPlace:
     if isinstance(at, slice):
         span = range(length)[at]
+        if span.step != 1 and len(span) == size:  # a cyclic decomposition
+            return np.array(span, np.int64)
     elif isinstance(at, Sequence) or getattr(at, "ndim", 0) > 0:
         return _read_indices(name, to_host_array(at), size, length)
     else:
