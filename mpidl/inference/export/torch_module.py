@@ -140,6 +140,7 @@ def _make_batch(
     layer: TorchModule, shape: Shape, samples: int, examples: HostBatch | None
 ) -> tuple[torch.Tensor, ...]:
     """Return a batch of the examples, or else of zeros."""
+    arrays: list[Any]
     if examples is None:
         arrays = [np.zeros((1, *size)) for size in layer.field_shapes.values() or [shape]]
     elif isinstance(examples, FieldBatch):

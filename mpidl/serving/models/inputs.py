@@ -105,7 +105,8 @@ def count_request_rows(version: Version, inputs: Inputs) -> int:
         raise InvalidRequest(
             f"inference request batch-size must be at most {limit} for {version.model!r}, "
             f"got {rows}",
-            remedy="send several requests, or raise max_batch_size in models.toml",
+            remedy="send several requests; or serve a models.toml that has the model's path and a "
+            "larger max_batch_size (docs/reference/serving.md)",
             setting=setting,
         )
     return int(rows)

@@ -25,7 +25,8 @@ _SUMMED = (
 _NORMALIZED_LOCALLY = (
     "a loss with class weights or ignore_index is normalized over each rank's targets, not over "
     "the global batch; if the number of ranks divides every batch, it is exact to use "
-    'reduction="sum" and divide by mpidl.torch.allreduce(the local sum of weights)'
+    'reduction="sum" and divide by mpidl.torch.allreduce(weights.sum().float()), where weights '
+    "has each target's class weight or 1, and 0 for an ignored target"
 )
 
 

@@ -208,9 +208,10 @@ def test_an_unequal_ensemble_crosses_two_time_limits(terminal, slurm_conf, submi
         .replace(":.4f", ":.9f")
     )
     job = re.search(r"job (\d+)", terminal.run(f"{submit} ensemble.py"))[1]
-    reach_time_limit(terminal, job)
+    # The deadline comes up to 110 s after the warning, which must precede the limit by 120 s.
+    reach_time_limit(terminal, job, minutes=3)
     (terminal.folder / "paused").unlink()
-    ended = pass_time_limit(terminal, job)
+    ended = pass_time_limit(terminal, job, minutes=3)
     output = Path(ended["StdOut"]).read_text()
     assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "2"), output
     assert "is behind" not in output and "mpidl: error" not in output, output

@@ -410,3 +410,18 @@ def test_ranks_join_after_use_all_ranks():
     epoch(model, optimizer, batches(6 + 12 * hvd.rank()))
     assert hvd.join() == hvd.size() - 1
     assert torch.equal(hvd.broadcast(model[0].weight.detach(), 0), model[0].weight)
+
+
+def test_the_remedy_for_ignored_targets_gives_the_global_mean(capsys):
+    torch.manual_seed(0)
+    x, y = torch.randn(2 * hvd.size(), 3), torch.arange(2 * hvd.size()) % 2
+    y[-1] = -1
+    model = nn.Linear(3, 2)
+    (expected,) = torch.autograd.grad(nn.CrossEntropyLoss(ignore_index=-1)(model(x), y), model.bias)
+    loader = DataLoader(list(zip(x, y, strict=True)), len(y))
+    for inputs, targets in hvd.use_all_ranks(model, torch.optim.SGD(model.parameters()), loader):
+        total = nn.CrossEntropyLoss(ignore_index=-1, reduction="sum")(model(inputs), targets)
+        weights = targets != -1
+        (total / hvd.allreduce(weights.sum().float())).backward()
+    torch.testing.assert_close(model.bias.grad, expected)
+    assert not capsys.readouterr().err

@@ -75,16 +75,16 @@ def signal_when_paused(env: dict[str, str], job: int | str, folder: Path) -> Non
     )
 
 
-def reach_time_limit(terminal, job):
+def reach_time_limit(terminal, job, minutes=2):
     """Let a job reach its time limit once it has created the file "paused", and restart it."""
     until((terminal.folder / "paused").exists, "the job pauses")
-    terminal.run(f"scontrol update JobId={job} TimeLimit=2")
+    terminal.run(f"scontrol update JobId={job} TimeLimit={minutes}")
     until(lambda: state(terminal.env, job)["JobState"] == "PENDING", "the job is requeued")
     # slurmd rejects a start within the second in which it has revoked the job's credential.
     terminal.run(f"sleep 2; scontrol update JobId={job} TimeLimit=10 StartTime=now")
 
 
-def pass_time_limit(terminal, job):
+def pass_time_limit(terminal, job, minutes=2):
     """Call `reach_time_limit`, and await the end of the job."""
-    reach_time_limit(terminal, job)
+    reach_time_limit(terminal, job, minutes)
     return wait(terminal.env, job, terminal.folder)
