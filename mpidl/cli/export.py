@@ -25,8 +25,8 @@ from mpidl.log import logger
 from mpidl.options import OneOf, Rate
 
 LEVELS_OFF = (
-    "the outputs level off near the ends of the training data's range, because of data.ramps or "
-    "data.robust; if the model must extrapolate, train it with data.ramps = 0 and "
+    "beyond the training data's range, the outputs flatten: at once with data.ramps, and gradually "
+    "with data.robust; if the model must extrapolate, train it with data.ramps = 0 and "
     "data.robust = false"
 )
 

@@ -7,6 +7,7 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import copy
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from mpidl.data.tables.arrays import to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
 from mpidl.data.tables.source import Piece, TableFile
 from mpidl.errors import DataError
+from mpidl.log import logger
 
 ROWS = 1 << 16  # rows that are read at a time
 # The frequency of pandas periods -> the NumPy unit in which they count from 1970
@@ -275,12 +277,22 @@ def _to_arrow(column: Any) -> Any:
     """Convert a column to Arrow, falling back to strings for mixed object types."""
     if hasattr(column, "to_arrow"):  # a polars Series
         return column.to_arrow()
+    if getattr(getattr(column, "dtype", None), "kind", "") == "c":
+        _warn_of_complex(str(getattr(column, "name", "")))
     try:
         return arrow.array(column, from_pandas=True)
     except (arrow.ArrowException, TypeError, ValueError):
         return arrow.array(
             [None if is_missing(cell) else str(cell) for cell in column], arrow.string()
         )
+
+
+@lru_cache(16)  # each file of a table has the column
+def _warn_of_complex(name: str) -> None:
+    logger.shared_warning(
+        f"column {name!r} has complex numbers, which a table reads as strings\n  what to do: "
+        "replace it with two columns, np.real(column) and np.imag(column)"
+    )
 
 
 def is_missing(value: Any) -> bool:

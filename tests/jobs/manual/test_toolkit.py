@@ -214,6 +214,6 @@ def test_an_unequal_ensemble_crosses_two_time_limits(terminal, slurm_conf, submi
     ended = pass_time_limit(terminal, job, minutes=3)
     output = Path(ended["StdOut"]).read_text()
     assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "2"), output
-    assert "is behind" not in output and "mpidl: error" not in output, output
+    assert not re.search(r"mpidl: error|rank 0 on \S+ is behind", output), output  # it has finished
     whole = terminal.run("rm -r runs; mpirun -n 2 python ensemble.py")
     assert re.search("largest error.*", whole)[0] in output

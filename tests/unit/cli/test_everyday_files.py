@@ -147,3 +147,28 @@ def test_the_remedy_for_a_fortran_exponent_keeps_the_number(capsys):
     subprocess.run(f"{command} a.txt > b.txt", shell=True, check=True)
     expected = [*(n * 7 % 11 / 10 + 0.05 for n in range(40)), -1.25e-105]
     assert np.loadtxt("b.txt", skiprows=1)[:, 0] == pytest.approx(expected, rel=1e-9, abs=0)
+
+
+def test_a_tiny_flag_for_missing_values_is_named_and_accepted_as_an_option(capsys):
+    rows = [f"{30 + n * 7 % 11}.5 {n}.25" for n in range(40)]
+    Path("a.txt").write_text("\n".join(["salt y", *rows, "-9.990e-29 2.5"]))
+    shard = ["shard", "a.txt", "--label", "y", "--overwrite", "--out", "data"]
+    assert not main(shard)
+    advice = re.search(r"--missing-value \S+", " ".join(capsys.readouterr().err.split()))[0]
+    for option in (advice, "--missing-value -9.990e-29"):
+        assert not main([*shard, *option.split(), "--missing", "mean"])
+        with Reader("data") as reader:
+            assert reader.fields["features"].statistics.mean > 35
+
+
+def test_a_complex_column_gets_a_warning(capsys):
+    pytest.importorskip("pandas")
+    Path("a.bin").touch()
+    Path("readers.py").write_text(
+        "import numpy as np, pandas\n"
+        "def read(path):\n"
+        "    f = np.linspace(0, 1, 50)\n"
+        "    return pandas.DataFrame({'f': f**2, 'impedance': np.exp(1j * f), 'y': np.sin(f)})\n"
+    )
+    assert not main(["shard", "a.bin", "--open", "readers.py:read", "--label", "y", "--out", "d"])
+    assert capsys.readouterr().err.count("'impedance' has complex numbers") == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -36,6 +37,7 @@ from mpidl.errors import DataError
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option, Phrase
 
+BAD_FLAG = -9.99e-29  # Sea-Bird's instruments write it for a missing value
 MIN_NAMES = 4  # different strings in a line that is reported as a header, not cell by cell
 FEATURES = ("number", "word", "class")  # kinds that features can have
 _MONTHS = "%Y%m"  # numbers such as 202401 are dates only in a time series
@@ -385,7 +387,8 @@ def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) 
         return (
             "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
         )
-    mark = profile.sentinel
+    is_flagged = math.isclose(profile.low, BAD_FLAG, rel_tol=1e-6)
+    mark = profile.sentinel or ((BAD_FLAG, False) if is_flagged else None)
     if mark and plan.kind == "number" and not plan.missing and not told:
         return (
             f"{mark[0]:g} is far from all other numbers; if it means a missing value, add "
