@@ -81,8 +81,7 @@ def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
         raise ConfigError(
             f"models of the task {task.spec.task!r} cannot be exported as a graph",
             setting="task.name",
-            remedy="add converters for it in mpidl/inference/export/tasks.py; or export the "
-            "parameters to a .safetensors file",
+            remedy="export the parameters to a .safetensors file",
         ) from None
 
 

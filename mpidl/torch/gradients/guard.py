@@ -13,7 +13,7 @@ import torch
 from mpidl.collectives import Group
 from mpidl.distributed.arrays import TensorBuffer
 from mpidl.errors import NumericsError
-from mpidl.nn.torch.step.graph import IGNORED, has_summed_term, has_weighted_mean
+from mpidl.nn.torch.step.graph import IGNORED, has_only_sums, has_summed_term, has_weighted_mean
 from mpidl.sync.consistency import compare_later, require_identical
 from mpidl.torch.gradients.tracking import is_lazy
 
@@ -33,7 +33,7 @@ _NORMALIZED_LOCALLY = (
 def loss_problem() -> str:
     """Return a warning if the loss being backpropagated depends on the rank count, else ""."""
     roots = [tensor.grad_fn for tensor in _backward_roots() if tensor.grad_fn is not None]
-    if any(root.name() == "SumBackward0" or has_summed_term(root) for root in roots):
+    if any(has_only_sums(root) or has_summed_term(root) for root in roots):
         return _SUMMED
     return _NORMALIZED_LOCALLY if has_weighted_mean(roots) else ""
 

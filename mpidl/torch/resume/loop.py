@@ -14,6 +14,8 @@ from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fleet.stopping import stops
 from mpidl.launch.steps import StepCounter
+from mpidl.log import logger
+from mpidl.torch.resume.group import is_first_rank
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.variables import LoopVariables
 
@@ -49,17 +51,21 @@ class ResumableLoop:
         self._has_stepped = False  # since the ranks last agreed
         self._finished = self.steps = self.iterations = 0
         self._first: Any = None  # the first item, if it is an integer
+        self._was_left = False  # before the restored commit
         self.is_in_item = self.is_left = False
         self.note_commit()
 
     def capture(self) -> dict[str, Any]:
         """Return the progress and the variables."""
         progress = {"finished": self._finished, "first": self._first, "steps": self.steps}
+        if self.is_left:
+            progress["is_left"] = True
         return progress | {"variables": self.variables.capture()}
 
     def restore(self, saved: dict[str, Any]) -> None:
         """Restore the result of `capture`."""
         self._finished, self._first, self.steps = saved["finished"], saved["first"], saved["steps"]
+        self._was_left = saved.get("is_left", False)
         self.variables.assign(saved["variables"])
         self.note_commit()
 
@@ -113,6 +119,13 @@ class ResumableLoop:
     def _count_step(self, optimizer: Any) -> None:
         self.steps += 1
         self._has_optimizer = self._has_stepped = True
+        if self._was_left and is_first_rank():
+            logger.warning(
+                "an earlier job has left state.loop with break, but this one continues to train\n"
+                "  what to do: to keep an early stop, set a flag before the break, list it in "
+                "variables=, and begin the loop's body with `if flag: break`"
+            )
+        self._was_left = False
 
     def agree(self, context: Context, *, is_due: bool = False) -> LoopAction:
         """Return what all ranks do now. Collective on the host; it does not wait for the GPU."""

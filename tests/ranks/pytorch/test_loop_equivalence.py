@@ -377,6 +377,8 @@ def unknown_optimizer():
         (masked_targets, "-100"),
         (lambda: assert_like_one_process(assigned_gradients, on_all_ranks()), "synchronize"),
         (lambda: one_pass(nn.CrossEntropyLoss(reduction="sum")), "mpidl.torch.size"),
+        (lambda: one_pass(lambda y, _: -y.sum() - y.exp().sum()), "mpidl.torch.size"),
+        (lambda: one_pass(lambda y, _: torch.trace(y @ y.T)), "mpidl.torch.size"),
         (lambda: one_pass(nn.CrossEntropyLoss(torch.ones(4).double())), "ignore_index"),
         (lambda: one_pass(nn.CrossEntropyLoss(ignore_index=0)), "ignore_index"),
         (lambda: epoch(*shared(like_horovod(), mlp(), batches(7))), "divisible"),
@@ -390,6 +392,7 @@ def test_inexact_loops_get_one_warning(loop, word, capsys):
 
 def test_a_plain_cross_entropy_gets_no_warning(capsys):
     one_pass(nn.CrossEntropyLoss())
+    one_pass(lambda y, _: y.mean() + torch.ones(3, requires_grad=True).sum())
     assert not capsys.readouterr().err
 
 

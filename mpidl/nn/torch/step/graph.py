@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from torch.autograd.graph import Node
+
 from mpidl.patches.private import reduction_code, saved_argument
 
 IGNORED = -100  # PyTorch's default for `ignore_index`
 _MEAN, _SUM = reduction_code("mean"), reduction_code("sum")
 _ADDITIVE = ("AddBackward0", "SubBackward0", "NegBackward0")
+_SUMS = ("SumBackward0", "TraceBackward0")
 _SEARCH_DEPTH = 6
 
 
@@ -37,6 +40,16 @@ def has_summed_term(node: Any, depth: int = _SEARCH_DEPTH) -> bool:
     if node.name() in _ADDITIVE and depth:
         return any(has_summed_term(term, depth - 1) for term in _successors(node))
     return bool(saved_argument(node, "reduction") == _SUM)
+
+
+def has_only_sums(node: Node, depth: int = _SEARCH_DEPTH) -> bool:
+    """Return whether a node is a sum of all elements, or adds or negates only such sums.
+
+    Beside another term, such a sum is more likely a penalty on the parameters.
+    """
+    if node.name() in _ADDITIVE and depth:
+        return all(has_only_sums(term, depth - 1) for term in _successors(node))
+    return node.name() in _SUMS
 
 
 def has_weighted_mean(nodes: Iterable[Any]) -> bool:
