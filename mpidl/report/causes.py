@@ -143,6 +143,8 @@ def list_likely_causes(
     features = spec.features if spec else ()
     if spec and has_code and any(map(is_scaled, spec.target.fields)):
         causes.append("a loss or last layer that needs unscaled targets (task.normalize)")
+    if spec and any(field.log for field in spec.target.fields):
+        causes.append("a logarithmic scale of targets whose tiny values do not matter (data.log)")
     for baseline in scores.baselines:
         if baseline.name == "majority" and baseline.metrics.get("accuracy", 0) >= IMBALANCED:
             share = baseline.metrics["accuracy"]

@@ -124,3 +124,11 @@ def test_classes_from_1_get_the_option_that_avoids_class_0(capsys, tmp_path):
         train(model={"name": "net.py:net"})
     shard_column([1, 2, 3], f"{options} --read c=class", capsys)
     assert load_manifest("data/train").fields["label"].class_names == ("1", "2", "3")
+
+
+@pytest.mark.parametrize("log", [["y"], False])
+def test_a_poor_model_with_logarithmic_targets_names_that_scale(log):
+    x = np.random.default_rng(0).normal(size=(300, 2)).astype("f4")
+    shard_arrays({"x": x, "y": np.exp(x.sum(axis=1))}, 200)
+    remedy = train(data={"log": log}, optim={"lr": 1e-6})[1].rpartition("what to do: ")[2]
+    assert "too few steps" in remedy and ("(data.log)" in remedy) == bool(log)
