@@ -259,7 +259,7 @@ def make_mistakes(context):
             ("gap", None),
             ("does not fit", slab(shift=1)),
             ("does not fit", slab(shift=-3)),
-            ("does not fit", FieldPart(ONES, slice(0, 4, 2), (4, 4))),
+            ("does not fit", FieldPart(ONES, slice(0, 4, 4), (4, 4))),
             ("does not fit", FieldPart(ONES, slice(2, 3), (4, 4))),
             ("float32", slab(ONES.astype("f4"))),
             ("finite", slab(ONES * np.nan)),
