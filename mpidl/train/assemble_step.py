@@ -91,7 +91,12 @@ def build_standard_step(
     chosen = _build_loss(config, inputs, through, data.train, context)
     loss = task.loss_of_sample(chosen)
     data_ranks = division.data_ranks if division else context
-    evaluator = open_evaluator(data, task, loss, inputs, config, data_ranks, division)
+    offer = None
+    if task.spec.needs_samples:
+        from mpidl.modeling.samples import offer_samples
+
+        offer = partial(offer_samples, config=config)
+    evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division, offer)
     if teacher is not None:
         through, loss = teacher.teach(through, loss, task, config.task.distill)
         options = replace(options, through=through)
