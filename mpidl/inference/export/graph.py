@@ -16,6 +16,7 @@ from mpidl.nn.module_interface import HostBatch
 Shape = tuple[int, ...]
 BATCH = "batch"  # name of the dynamic first axis
 ACTIVITY = "exporting to ONNX"
+MAX_SQUARED = 1e100  # a bound for float64 values whose square must be finite
 OPSET = 20  # the first with Gelu; onnxruntime has it since 1.17
 
 
@@ -65,6 +66,14 @@ class OperatorGraph(ABC):
     def typed_constant(self, values: ArrayLike, dtype: DTypeLike) -> str:
         """Add a constant of exactly this dtype and return its name."""
 
+    def data_constant(self, array: NDArray[Any]) -> str:
+        """Add a constant of `data_dtype` and return its name."""
+        return self.typed_constant(array, self.data_dtype)
+
+    def cast_like_data(self, name: str, constant: str) -> str:
+        """Cast a tensor to the dtype of a `data_constant`, and return the result's name."""
+        return self.cast(name, self.data_dtype)
+
     def constant_like_input(self, values: np.ndarray, dtype: DTypeLike) -> str:
         """Add a constant of `dtype`, which is rounded to float32 if the latest input has that."""
         return self.typed_constant(values, dtype)
@@ -86,6 +95,10 @@ class OperatorGraph(ABC):
     def sinh(self, name: str) -> str:
         """Add the hyperbolic sine of a float64 tensor."""
         return self.node("Sinh", [name])
+
+    def saturate(self, name: str) -> str:
+        """Add x / sqrt(1 + x**2) for a float64 tensor, without overflow."""
+        return self.node("Sin", [self.node("Atan", [name])])
 
     def apply(self, operator: str, x: Value, *others: str, **attributes: Any) -> Value:
         """Add an operator whose output has the shape of `x`."""
@@ -125,17 +138,24 @@ class OnnxGraph(OperatorGraph):
     def _name(self, kind: str) -> str:
         return f"{self.scope}/{kind}_{len(self._nodes) + len(self._constants)}"
 
-    # ONNX Runtime has Asinh and Sinh only for float32.
+    # ONNX Runtime has Asinh, Sinh and Atan only for float32.
     def asinh(self, name: str) -> str:
         size = self.node("Abs", [name])
-        bounded = self.combine("Min", size, 1e100)  # its square is finite
-        root = self.node("Sqrt", [self.combine("Add", self.node("Mul", [bounded, bounded]), 1)])
+        root = self._hypot_one(self.combine("Min", size, MAX_SQUARED))
         total = self.node("Add", [size, self.node("Max", [root, size])])
         return self.node("Mul", [self.node("Sign", [name]), self.node("Log", [total])])
 
     def sinh(self, name: str) -> str:
         powers = [self.node("Exp", [x]) for x in (name, self.node("Neg", [name]))]
         return self.combine("Mul", self.node("Sub", powers), 0.5)
+
+    def saturate(self, name: str) -> str:
+        bounded = self.combine("Max", self.combine("Min", name, MAX_SQUARED), -MAX_SQUARED)
+        return self.node("Div", [bounded, self._hypot_one(bounded)])
+
+    def _hypot_one(self, name: str) -> str:
+        """Add sqrt(1 + x**2)."""
+        return self.node("Sqrt", [self.combine("Add", self.node("Mul", [name, name]), 1)])
 
     def typed_constant(self, values: ArrayLike, dtype: DTypeLike) -> str:
         stored = np.array(values, dtype, order="C")

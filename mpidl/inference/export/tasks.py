@@ -284,14 +284,16 @@ def _token(graph: OperatorGraph, task: LanguageModel, outputs: Value) -> Predict
 def _denormalize(graph: OperatorGraph, y: Value, task: Regression | Rollout) -> Value:
     """Return outputs in the data's units."""
     mean, std = task.scales if y.shape else [part[0] for part in task.scales]
-    scale = task._target_log
-    is_double = scale or np.float64 in (graph.data_dtype, graph.normalized_dtype)
-    precision = np.float64 if is_double else np.float32
-    x = graph.combine("Mul", graph.cast(y.name, precision), std, precision)
-    x = graph.combine("Add", x, mean, precision)
-    if scale:
+    if scale := task._target_log:
+        x = graph.combine("Add", graph.combine("Mul", graph.cast(y.name, np.float64), std), mean)
         x = convert_inverse_log(graph, x, scale)
-    return graph.as_dtype(Value(x, y.shape), graph.data_dtype)
+        return graph.as_dtype(Value(x, y.shape), graph.data_dtype)
+    factor = graph.data_constant(np.asarray(std))
+    is_double = graph.normalized_dtype is np.float64
+    x = graph.cast(y.name, np.float64) if is_double else graph.cast_like_data(y.name, factor)
+    x = graph.node("Mul", [x, factor])
+    x = graph.combine("Add", x, mean, np.float64 if is_double else graph.data_dtype)
+    return Value(graph.cast_like_data(x, factor), y.shape)
 
 
 def _values(graph: OperatorGraph, task: Regression, outputs: Value) -> Predictions:

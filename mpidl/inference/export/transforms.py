@@ -15,6 +15,8 @@ from mpidl.task import FieldSpec, InputSpec
 from mpidl.task.log_scale import LN10, LogScale
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, SkipSpec
 
+FLOAT32_MAX = float(np.finfo(np.float32).max)
+
 
 def _take(graph: OperatorGraph, name: str, indices: NDArray[Any]) -> str:
     return graph.node("Gather", [name, graph.constant(indices)], axis=1)
@@ -67,13 +69,14 @@ def convert_table(graph: OperatorGraph, rows: str, spec: InputSpec) -> Value:
     if spec.column_log:
         rows = convert_log(graph, rows, spec.column_log)
     center, scale, flagged = table.column_arrays
-    rows = graph.combine("Sub", rows, center)
+    # The stored `state_dict` of a `to_torch` module has the center in two parts.
+    coarse = np.clip(center, -FLOAT32_MAX, FLOAT32_MAX).astype(np.float32)
+    rows = graph.combine("Sub", graph.combine("Sub", rows, coarse), center - coarse)
     rows = graph.node("Where", [is_missing, graph.typed_constant(0, np.float64), rows])
     scaled = graph.combine("Mul", rows, scale)
     if table.is_limited:
         ratio = graph.combine("Div", scaled, SMOOTH_LIMIT)
-        squares = graph.combine("Add", graph.node("Mul", [ratio, ratio]), 1)
-        scaled = graph.node("Div", [scaled, graph.node("Sqrt", [squares])])
+        scaled = graph.combine("Mul", graph.saturate(ratio), SMOOTH_LIMIT)
     parts = [scaled]
     if table.flagged:
         parts.append(_take(graph, graph.cast(is_missing, np.float64), flagged))

@@ -35,6 +35,7 @@ _OPERATORS: dict[str, Callable[..., Proxy]] = {
     "Add": torch.add,
     "ArgMax": lambda x, axis, keepdims: x.argmax(axis, bool(keepdims)),
     "Asinh": torch.asinh,
+    "Atan": torch.atan,
     "Concat": lambda *parts, axis: torch.cat(parts, axis),
     "Div": torch.div,
     "Equal": torch.eq,
@@ -47,9 +48,9 @@ _OPERATORS: dict[str, Callable[..., Proxy]] = {
     "Min": torch.minimum,
     "Mul": torch.mul,
     "Sigmoid": torch.sigmoid,
+    "Sin": torch.sin,
     "Sinh": torch.sinh,
     "Softmax": lambda x, axis: x.softmax(axis),
-    "Sqrt": torch.sqrt,
     "Sub": torch.sub,
     "Sum": lambda *terms: reduce(torch.add, terms),
     "Transpose": lambda x, perm: x.permute([int(axis) for axis in perm]),
@@ -97,6 +98,10 @@ class TorchGraph(OperatorGraph):
         name = f"constant_{len(self._constants)}"
         self._constants[name] = np.array(values, dtype)
         return name
+
+    def cast_like_data(self, name: str, constant: str) -> str:
+        # The constant is a buffer, so the result follows a later `double()` of the module.
+        return self._record(self._tensors[name].type_as(self._look_up(constant)))
 
     def constant_like_input(self, values: np.ndarray, dtype: DTypeLike) -> str:
         exact = self.typed_constant(values, dtype)
