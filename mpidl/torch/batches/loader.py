@@ -30,6 +30,7 @@ from mpidl.torch.batches.resumable import (
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import WeightedEpoch, batch_weights, local_range
 from mpidl.torch.gradients.guard import batch_problem
+from mpidl.usercode import generators
 
 ENDLESS = 10**9  # samples of an epoch, whose indices would take 40 GB on each rank
 LONG = 1 << 22  # samples that are drawn before a sampler's length is queried
@@ -60,7 +61,8 @@ class RankBatches:
 
     def draw(self) -> Iterable[list[int]]:
         """Return the global batches of a new epoch. Collective, also while they are iterated."""
-        source = iter(self._batches if dist.rank() == 0 else ())
+        # A sampler may be its own iterator, which restarts in `__iter__` or after its end.
+        source = (batch for batch in (self._batches if dist.rank() == 0 else ()))
         drawn = self._draw_start(source) if dist.rank() == 0 else None
         batches: list[list[int]]
         batches, is_complete = dist.broadcast_object(drawn)
@@ -72,9 +74,7 @@ class RankBatches:
         batches = _take_samples(source, LONG)
         if sum(map(len, batches)) < LONG:
             return batches, True
-        # Only a long epoch justifies this call, since `__len__` may draw an epoch itself.
-        with private_generators():
-            samples = count_batches(self._batches) * len(batches[0])
+        samples = self._count_without_effects() * len(batches[0])  # only a long epoch needs it
         if samples >= ENDLESS:
             return batches, False
         batches += _take_samples(source, samples + LONG)
@@ -86,6 +86,18 @@ class RankBatches:
             )
             batches += [list(map(int, batch)) for batch in chain([following], source)]
         return batches, True
+
+    def _count_without_effects(self) -> int:
+        """Return the sampler's length, or 0. Its `__len__` may fail, or draw an epoch itself."""
+        by_path = generators.find({"batch": self._batches})
+        states = generators.capture(by_path)
+        try:
+            with private_generators():
+                return count_batches(self._batches)
+        except Exception:  # PyTorch's own loop does not need the length
+            return 0
+        finally:
+            generators.restore(by_path, states)
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield this rank's part of each global batch."""

@@ -2,6 +2,7 @@
 
 from itertools import islice
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -41,6 +42,40 @@ def test_the_batches_are_those_of_pytorch_also_after_a_resume(length):
     resumed = hvd.share_batches(make_loader(length, seed=9))
     resumed.load_state_dict(saved)
     assert gather(resumed, 6) == expected[6:]
+
+
+class OwnIterator:
+    """Shuffles in `__iter__`, rewinds at its end, and counts its batches by drawing them."""
+
+    def __init__(self, samples, has_length):
+        self.samples, self.has_length = samples, has_length
+        self.generator = np.random.default_rng(0)
+
+    def __iter__(self):
+        self.batches = self.generator.permutation(self.samples).reshape(-1, 6).tolist()
+        self.position = 0
+        return self
+
+    def __next__(self):
+        self.position = (self.position + 1) % (len(self.batches) + 1)
+        if not self.position:
+            raise StopIteration
+        return self.batches[self.position - 1]
+
+    def __len__(self):
+        if not self.has_length:
+            raise RuntimeError("unknown")
+        return len(self.generator.permutation(self.samples)) // 6
+
+
+@pytest.mark.parametrize("has_length", [False, True])
+@pytest.mark.parametrize("samples", [12, 36])
+def test_a_sampler_that_is_its_own_iterator_keeps_its_epochs(samples, has_length):
+    reference = OwnIterator(samples, has_length)
+    loader = DataLoader(range(samples), batch_sampler=OwnIterator(samples, has_length))
+    shared = hvd.share_batches(loader)
+    for _ in range(3):
+        assert gather(shared, 99) == [batch for batch in reference]  # noqa: C416
 
 
 @pytest.mark.parametrize("batches", [4, 30])
