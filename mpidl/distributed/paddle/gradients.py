@@ -228,7 +228,8 @@ class PaddleReplica:
         if self._buckets is not None:
             self._buckets.average()
             if self._watch.count_exchange():
-                self._watch.compare(self._layer.named_parameters(), self._buckets.group)
+                # Batch norm's statistics are untrainable parameters, which differ between ranks.
+                self._watch.compare(self.named.items(), self._buckets.group)
 
     def close(self) -> None:
         """Free the buffer. Collective."""

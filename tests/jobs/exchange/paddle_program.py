@@ -143,8 +143,10 @@ def check_replicas():
     net.state_dict = lambda: {"scale": net.scale * 2, "epoch": 1}
     net.register_buffer("offset", paddle.rand([2]))
     net.rare.weight.no_sync = True
+    net.norm = paddle.nn.BatchNorm1D(2)
     model = fleet.distributed_model(net)
     assert net.offset.tolist() == dist.broadcast_object(net.offset.tolist())
+    net.norm(paddle.rand([4, 2]))  # its statistics now differ, which is no fault
     with patch.object(logger, "warning") as warning:
         for step in range(3):
             model.scale_loss(loss_of(model, paddle.to_tensor(BATCHES[0]))).backward()
