@@ -122,6 +122,12 @@ class Assignments:
         parameters.initialize_remaining(seed)
         if dead := self._find_dead_zeros(parameters):  # only now are the other biases known
             parameters.initialize(seed, dead)
+            _warn(
+                "the automatic initialization replaces these frozen zeros, which block the inputs",
+                [name for name in dead if name in parameters._layout.frozen],
+                "if they are intended, call model.parameters.initialize_remaining(0) after "
+                "assigning them",
+            )
         kept = [name for name in self._list_zeros(parameters) if _layer(name) != self.output_layer]
         _warn(
             "the automatic initialization keeps the zeros that the program has assigned to",

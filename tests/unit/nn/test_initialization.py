@@ -101,7 +101,9 @@ def test_other_zeros_are_initialized_if_dead_and_otherwise_warn(trunk, is_frozen
     if is_dead:
         assert_initial_except(model, "", 0)
     assert any(parameters.value(name).any() for name in names) == is_dead
-    assert (WARNING in capsys.readouterr().err) != is_dead
+    messages = capsys.readouterr().err
+    assert ("keeps the zeros" in messages) != is_dead
+    assert ("replaces these frozen zeros" in messages) == (is_dead and is_frozen)
 
 
 def draw_layers(rng, depth=0):
