@@ -80,6 +80,10 @@ IMPORTERS: Registry[type[Importer]] = Registry(
 )
 
 MAX_PROBED = 1000  # files whose lock is tested
+_MAY_BE_TABLE = WarningText(
+    "the .txt file is read as text, but it may be a table below a title; add --format csv for a "
+    "table, or --format text to confirm"
+)
 _FLAGS = (
     "unlabeled",
     "in_place",
@@ -196,6 +200,10 @@ def _open_inputs(
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
         if not format and (other := _format_by_content(importer, paths[0], roles)):
             importer, given = _choose_importer(paths, other, options)
+        may_be_table = not (format or options) and _is_text_with_title(paths[0], roles)
+        if may_be_table:
+            format = "text"
+            importer, given = _choose_importer(paths, format, options)
     is_table = not (format or options.get("text") or options.get("template"))
     if several := _several_formats(paths, importer, given) if is_table else []:
         source = open_apart(several, paths, roles, context)
@@ -217,6 +225,8 @@ def _open_inputs(
         )
         source = _with_former_reading(source, plan)
         source = _with_warnings(report_joined(source), paths, roles, context)
+        if may_be_table and not known:
+            source = source.with_notes([_MAY_BE_TABLE])
         is_new = not (known or plan.files)
         source = align_and_pick(source, plan, where, by_position=roles.by_position, is_new=is_new)
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
@@ -490,6 +500,17 @@ def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> st
     from mpidl.data.formats.huggingface import choose_format
 
     return choose_format(path, roles)
+
+
+def _is_text_with_title(path: Path, roles: Roles) -> bool:
+    """Return whether a file would be a table without its title, but no option asks for columns."""
+    if path.suffix.lower() != ".txt" or roles.labels or roles.features or roles.plan.columns:
+        return False
+    if roles.known and "tokens" not in roles.known:
+        return False
+    from mpidl.data.tables.text.opening import is_table  # imports pyarrow
+
+    return is_table(path) and not is_table(path, skips_titles=False)
 
 
 def _several_formats(

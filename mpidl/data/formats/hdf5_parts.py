@@ -32,7 +32,7 @@ class NamedPart(NamedTuple):
 
 
 def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
-    """Apply --part to names such as x, x_train and train/x; the last two need no --part.
+    """Apply --part to names such as x, and to a model's stored names such as x_train or train/x.
 
     Raises:
         DataError: The split lacks a named array, or --part is required.
@@ -47,10 +47,13 @@ def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
     }
     parts = tuple(split for split in PARTS if any(split in splits for splits in by_name.values()))
     is_mixed = len(set(map(split_of, by_name)) - {""}) > 1  # such as the temperatures Te and Tr
-    if len(parts) < 2 or is_mixed:
+    is_exact = all(len(match_paths(name.strip("/"), stored)) == 1 for name in by_name)
+    is_stored = roles.plan.files is not None and roles.plan.files.features == roles.features
+    if len(parts) < 2 or is_mixed or (is_exact and not is_stored):
         unused = WarningText("--part has no effect: the named arrays are read as they are")
-        return NamedPart(roles, {}, notes=(unused,) if part else ())
-    if part is None and all(len(match_paths(name.strip("/"), stored)) == 1 for name in by_name):
+        is_unused = part and {split_of(name) for name in by_name} != {split_of(part)}
+        return NamedPart(roles, {}, notes=(unused,) if is_unused else ())
+    if part is None and is_exact:
         return NamedPart(roles, {}, notes=_warn_of_training_split(roles, parts))
     part, note = choose_part(parts, part, roles.known, str(path))
     paths = {}
@@ -94,9 +97,7 @@ def _find_in_splits(name: str, stored: Sequence[str]) -> dict[str, list[str]]:
 
 
 def _warn_of_training_split(roles: Roles, parts: Sequence[str]) -> tuple[str, ...]:
-    """Return a warning if the stored feature names of the training data select the split."""
-    if roles.plan.files is None or roles.plan.files.features != roles.features:
-        return ()
+    """Return a warning that the stored feature names of the training data select the split."""
     text = (
         f"reading {', '.join(roles.features)}, as for the training data, but the file has the "
         f"splits {', '.join(parts)}; to choose one, add an option such as --part {parts[-1]}"

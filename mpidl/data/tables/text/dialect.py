@@ -175,7 +175,12 @@ class _Lines:
 
 
 def find_dialect(
-    lines: Sequence[str], told: str = "", comment: str | None = None, quoted: bool = True
+    lines: Sequence[str],
+    told: str = "",
+    comment: str | None = None,
+    quoted: bool = True,
+    *,
+    skips_titles: bool = True,
 ) -> Dialect:
     """Return the dialect that gives most lines the same cell count; ties go to more numeric cells.
 
@@ -183,6 +188,7 @@ def find_dialect(
         lines: Sample lines with their line ends.
         told: The separator, if the user or the file specifies it.
         comment: The comment prefix, if the user specifies it; "" for none.
+        skips_titles: Whether rows of numbers outweigh the punctuation and the width of a title.
     """
     ends = [n for n, line in enumerate(lines) if not line.strip() and 2 * n > len(lines) + 4]
     lines = [line for line in lines[: max(ends, default=None)] if line.strip()]  # omit a footer
@@ -205,7 +211,8 @@ def find_dialect(
         cells = [cell for row in split for cell in row[:_WIDE]]
         score = count / len(split), sum(map(candidate.is_number, cells)), len(cells)
         if separator == " ":
-            is_table = bool(told) or (dialect.width == 1 and _are_numeric_rows(split))
+            is_numeric = skips_titles and _are_numeric_rows(split)
+            is_table = bool(told) or (dialect.width == 1 and is_numeric)
             is_prose = not is_table and any(cell.endswith((",", ";")) for cell in cells)
             has_more = score[1] * best[2] > best[1] * score[2]  # numbers per cell
             # "447 km,clay" has more numbers per cell too, but only because its unit is cut off
@@ -217,7 +224,7 @@ def find_dialect(
             splits_numbers = has_more and re.search(r"\d +[-+.]?\d", text) is not None  # not "5 km"
             is_better = is_better and (best[0] < _MOSTLY or splits_numbers)
             if is_better or best[0] < _MOSTLY:
-                candidate = _with_spans(candidate, rows)
+                candidate = _with_spans(candidate, rows, skips_titles=skips_titles)
             is_aligned = candidate.spans and "  " in text and best[0] < _MOSTLY
             dialect = candidate if is_better or is_aligned else dialect
         elif score[:2] >= best[:2]:  # a comma is more often part of a cell than the others
@@ -246,7 +253,7 @@ def _try(dialect: Dialect, lines: Sequence[str]) -> list[list[str]]:
         return []
 
 
-def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
+def _with_spans(dialect: Dialect, lines: Sequence[str], *, skips_titles: bool) -> Dialect:
     """Return the fixed-width dialect if aligned columns have empty cells or cells with spaces."""
     widths = [len(dialect.cells(line)) for line in lines]
     top = range(min(_TITLES, len(lines) // 2))
@@ -265,7 +272,7 @@ def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
     fixed = replace(dialect, width=len(spans), spans=spans, titles=frozenset(lines[:first]))
     full_rows = [lines[n] for n in range(first, len(lines)) if widths[n] == dialect.width]
     is_one_cell = spans and not any(any(fixed.cells(line)[1:]) for line in full_rows)
-    if is_one_cell and _are_numeric_rows(_try(dialect, lines)):
+    if skips_titles and is_one_cell and _are_numeric_rows(_try(dialect, lines)):
         return dialect  # the other spans are the words of a long title
     return fixed if spans and all(len(fixed.cells(line)) > 1 for line in full_rows) else dialect
 

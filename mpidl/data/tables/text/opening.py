@@ -85,7 +85,9 @@ def detect_rows(
     path = text.path
     plan, encoding = specified.lines, specified.encoding or "utf-8"
     named, size = plan.header_row or 0, text.size
-    above = max(plan.skip_rows or 0, named) or _count_grace_lines(raw, plan)
+    above = max(plan.skip_rows or 0, named)
+    directives = [] if above else raw[: _count_grace_lines(raw, plan)]
+    above = above or len(directives)
     footer = plan.skip_footer or 0
     if not any(line.strip() for line in raw):
         raise DataError("is empty", file=path, remedy="check the path")
@@ -111,6 +113,7 @@ def detect_rows(
     )
     footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
     header = _find_header(sample(footer), dialect, specified, path)
+    header = _with_legends(header, directives, specified.expected)
     lines = above + header.lines - bool(named)
     if specified.encoding is None and is_windows(b"".join(raw[:lines])):
         return note_windows(
@@ -146,6 +149,19 @@ def _count_grace_lines(raw: Sequence[bytes], plan: LinePlan) -> int:
     top = list(takewhile(lambda line: line.startswith((b"#", b"@")), raw))
     is_grace = any(re.match(rb"(?i)@ *type +xy", line) for line in top)
     return len(top) if is_grace and len(top) < len(raw) else 0
+
+
+def _with_legends(
+    header: TableHeader, directives: Sequence[bytes], expected: Collection[str]
+) -> TableHeader:
+    """Name the columns of a Grace file after its legends, if the options refer to a legend."""
+    matches = (re.match(rb'@ *s\d+ +legend +"(.*)"', line) for line in directives)
+    legends = [match[1].decode(errors="replace") for match in matches if match]
+    is_complete = len(set(legends)) == len(legends) == len(header.names) - 1
+    # In a model of 0.12.0, the words of a directive may be the names of the features.
+    if header.named or not is_complete or "@" in expected or set(legends).isdisjoint(expected):
+        return header
+    return replace(header, names=("column1", *legends), named=True)
 
 
 def _begins_with_text(
@@ -215,14 +231,14 @@ def note_windows(rows: TextRows) -> TextRows:
     return replace(rows, header=replace(rows.header, notes=(*rows.header.notes, WINDOWS_NOTE)))
 
 
-def is_table(path: Path) -> bool:
-    """Return whether a text file holds a table instead of prose."""
+def is_table(path: Path, *, skips_titles: bool = True) -> bool:
+    """Return whether a text file holds a table instead of prose; see `find_dialect`."""
     try:
         raw = _head(open_bytes(path), SAMPLE)
     except DataError:
         return False
     lines = [line.decode("utf-8", "replace") for line in raw]
-    dialect = find_dialect(lines)
+    dialect = find_dialect(lines, skips_titles=skips_titles)
     rows = [row for _, row in dialect.rows("".join(lines), strict=False)]
     regular = [row for row in rows if len(row) == dialect.width]
     if dialect.width < 2 or len(rows) < _LEAST or len(regular) < _MOSTLY * len(rows):

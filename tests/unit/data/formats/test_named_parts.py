@@ -62,14 +62,26 @@ def test_part_replaces_the_split_of_stored_names(tmp_path, layout, mpidl):
         open_for_step([path], plan, {"part": "val"}, scored=True)
 
 
-def test_labels_never_come_from_another_split(tmp_path):
+def test_part_does_not_override_names_that_the_options_give(tmp_path):
+    path = write_splits(tmp_path, "{0}_{1}")
+    source = open_source([path], features=["x_test"], label=["t_test"], part="train")
+    np.testing.assert_allclose(source.read(0, 8)["x_test"], X["test"], rtol=1e-6)
+    assert "--part has no effect" in " ".join(source.notes)
+
+
+def test_labels_never_come_from_another_split(tmp_path, mpidl):
     path = write_splits(tmp_path, "{1}/{0}")
     with h5py.File(path, "a") as file:
         del file["test/t"]
         file["train/kind"], file["test/kind"] = [b"a", b"b"] * 4, [b"b", b"a"] * 4
-    with raises(DataError, match="train/t", file=path, option="--part"):
-        open_source([path], features=["train/x"], label=["train/t"], part="test")
-    source = open_source([path], features=["train/x"], label=["train/kind"], part="test")
+
+    def open_test_split(label):
+        out = tmp_path / label
+        mpidl("shard", path, "--feature", "train/x", "--label", f"train/{label}", "--out", out)
+        return open_for_step([path], load_manifest(out).plan, {"part": "test"}, scored=True)
+
+    assert list(open_test_split("t").fields) == ["x"]
+    source = open_test_split("kind")
     assert [source.class_names[n] for n in source.read(0, 2)["kind"]] == ["b", "a"]
 
 
