@@ -54,7 +54,8 @@ def has_named_columns(spec: InputSpec, fields: Sequence[FieldSpec], batch: objec
         return False
     if len(fields) == 1 and not isinstance(batch, Mapping | np.ndarray):
         (field,) = fields
-        is_by_position = not field.columns and len(names) == math.prod(field.shape)
+        # One column cannot hold a field of several values, even if it has the field's name.
+        is_by_position = not field.columns and (math.prod(field.shape) > 1 or len(names) == 1)
         if is_by_position or tuple(names) == field.columns:
             return False
     columns = list_columns(spec, fields)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, cast
 from msgspec import structs
 
 from mpidl.config import Config
+from mpidl.config.defaults import has_default
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DryRunError
 from mpidl.log import logger
@@ -124,7 +125,12 @@ class InterfaceSearch:
                 f"{SETTING} {obstacle}", setting=SETTING, remedy=f"remove it; {OR_STEP}"
             )
         scalars, single = _list_scalars(task.spec)
-        usual = TrialRequest(packs=packs, samples=self.samples, scalar_fields=scalars or single)
+        usual = TrialRequest(
+            packs=packs,
+            samples=self.samples,
+            scalar_fields=scalars or single,
+            may_repeat=has_default(self.config.defaults, "repeated_dry_run"),
+        )
         model = None
         try:
             if not packs:

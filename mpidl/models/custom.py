@@ -117,13 +117,17 @@ def _describe_call(args: Any, kwargs: Any) -> tuple[str, Any]:
 
 def _call_for_layers(make: partial[Any]) -> list[Layer] | None:
     """Return the layers that a model function returns, or None if it returns something else."""
-    torch = sys.modules.get("torch")
-    if torch is not None and isinstance(_make_disposable(make), torch.nn.Module):
+    if "torch" in sys.modules and _is_module(_make_disposable(make)):
         return None
     result = make()
     layers = [result] if isinstance(result, Layer) else result
     is_sequence = isinstance(layers, list | tuple)
     return list(layers) if is_sequence and all(isinstance(item, Layer) for item in layers) else None
+
+
+def _is_module(value: object) -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.nn.Module)
 
 
 def _infer_arguments(module: object) -> FieldArguments | None:
@@ -164,6 +168,9 @@ class OwnModel:
         self.arguments = FieldArguments.of(function)
         self.all_arguments = self.arguments or FieldArguments.of(function, counts_optional=True)
         self._inferred: dict[str, FieldArguments | None] = {}  # by the options of a function
+        # A further call of the function could draw from its global generator. So a call that has
+        # returned a module to `find_arguments` also serves the next construction.
+        self._unclaimed: dict[str, bool] = {}
         self._opened_on_import = self._opened = code.opened_files()
         self._names = set(parameters_of(function))
         taken = TAKEN | dict.fromkeys(self._positional(), "")
@@ -216,7 +223,7 @@ class OwnModel:
         named = {} if first else {k: v for k, v in data.items() if k in self._names}
         make = partial(bind_stored(self._run), *first, **(named | given))
         if not inspect.isclass(self.function):
-            layers = _call_for_layers(make)
+            layers = None if self._unclaimed.pop(repr(options), False) else _call_for_layers(make)
             if layers is not None:
                 for name in settings:
                     what = f"model.{name} applies only to PyTorch modules, not to mpidl layers"
@@ -231,7 +238,7 @@ class OwnModel:
         if self.arguments or not is_function or self._positional() or self._missing(options):
             return self.arguments
         if repr(options) not in self._inferred:
-            self._make_without_data(options)
+            self._unclaimed[repr(options)] = _is_module(self._make_without_data(options))
         return self._inferred[repr(options)]
 
     def _make_without_data(self, options: Mapping[str, Any]) -> object:

@@ -156,9 +156,12 @@ class TrialRequest:
     Attributes:
         packs: Whether its outputs are packed, even if `interface` does not describe them yet.
         scalar_fields: The fields that a DataLoader would pass as (n,).
+        may_repeat: Whether a module that passes its trial may get further passes. These would
+            advance a global counter or generator of the module, and so change its run.
     """
 
     interface: ModuleInterface = field(default_factory=ModuleInterface)
     packs: bool = False
     samples: TrialSamples | None = None
     scalar_fields: tuple[str, ...] = ()
+    may_repeat: bool = False

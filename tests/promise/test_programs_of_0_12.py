@@ -2,6 +2,7 @@
 
 import signal
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -9,6 +10,8 @@ import pytest
 import mpidl
 from mpidl.cli.main import main
 from mpidl.comm.signals import StopRequest, hold_warning
+from mpidl.data import ShardWriter
+from mpidl.errors import DataError
 
 X = np.random.default_rng(0).normal(size=(40, 3))
 NOISY = """
@@ -41,6 +44,94 @@ def test_an_unused_parameter_does_not_advance_a_global_generator():
         run = mpidl.fit(X, X[:, 0], model=f"{name}.py:Net", epochs=3, test=None, verbose=False)
         predictions.append(run.predict(X))
     np.testing.assert_array_equal(*predictions)
+
+
+LATE = """
+import torch
+
+STEPS = 0
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.early = torch.nn.Linear(3, 1)
+        self.late = %s
+
+    def forward(self, x):
+        global STEPS
+        STEPS += self.training
+        return self.early(x) * (2 if STEPS > 20 else 1)
+"""
+
+
+def test_an_unused_parameter_does_not_advance_a_global_counter():
+    pytest.importorskip("torch")
+    predictions = []
+    for name, late in (("plain", "None"), ("spare", "torch.nn.Linear(1, 1)")):
+        Path(f"{name}.py").write_text(LATE % late)
+        run = mpidl.fit(X, X[:, 0], model=f"{name}.py:Net", epochs=30, test=None, verbose=False)
+        predictions.append(run.predict(X))
+    np.testing.assert_array_equal(*predictions)
+
+
+def test_a_model_function_is_called_as_often_for_two_fields_as_for_one():
+    pytest.importorskip("torch")
+    with ShardWriter("data", labels="y") as writer:
+        writer.append(x=X, u=X[:, :2], v=X[:, 2:], y=X[:, :1])
+    for name, features in (("one", '"x"'), ("two", '["u", "v"]')):
+        Path(f"{name}.py").write_text(
+            f"import torch\ndef net():\n    print(file=open('{name}.calls', 'a'), flush=True)\n"
+            "    return torch.nn.Linear(3, 1)\n"
+        )
+        Path("run.toml").write_text(
+            f'data = {{train = "data", feature = {features}}}\ntask.name = "regression"\n'
+            f'model.name = "{name}.py:net"\n'
+            f'train = {{epochs = 1, global_batch = 8, output = "{name}"}}\n'
+        )
+        assert main(["train", "run.toml"]) == 0
+    assert Path("one.calls").read_text() == Path("two.calls").read_text()
+
+
+def test_a_frame_is_read_by_position_although_a_column_has_the_name_of_the_field():
+    pandas = pytest.importorskip("pandas")
+    run = mpidl.fit({"x": X}, X[:, 0], epochs=1, test=None, verbose=False)
+    for columns in (["x", "y", "z"], ["x", 0, 1]):
+        frame = pandas.DataFrame(X, columns=columns)
+        np.testing.assert_allclose(run.predict(frame), run.predict({"x": X}), atol=1e-5)
+    frame = pandas.DataFrame(X, columns=["x", "y", "z"]).assign(id=range(len(X)))
+    np.testing.assert_allclose(run.predict(frame), run.predict({"x": X}), atol=1e-5)
+
+
+def test_overwriting_spares_a_users_own_list_of_checksums():
+    with ShardWriter("data") as writer:
+        writer.append(x=X)
+    Path("data/manifest.sha256").write_text(f"{'0' * 64}  shard-00000.h5\n")
+    with pytest.raises(DataError, match="sha256"), ShardWriter("data", overwrite=True):
+        pass
+
+
+def test_a_loaded_model_calls_a_replaced_kernel():
+    mpidl.fit(X, X[:, 0], epochs=1, test=None, output="run", verbose=False)
+    ops = mpidl.create_ops("numpy")
+    ops.dense_forward = Mock(wraps=ops.dense_forward)
+    mpidl.load_model("run", ops)(X)
+    calls = ops.dense_forward.call_count
+    mpidl.load_model("run", ops)
+    assert ops.dense_forward.call_count - calls < calls
+
+
+def test_the_whole_module_keeps_its_keys_and_follows_double():
+    torch = pytest.importorskip("torch")
+    Path("net.py").write_text("import torch\ndef net():\n    return torch.nn.Linear(3, 2).double()")
+    y = X[:, :2] / 10 - 1e6
+    run = mpidl.fit(
+        X, y, model="net.py:net", epochs=1, test=None, verbose=False, data={"robust": True}
+    )
+    module = run.to_torch()
+    shapes = [tuple(value.shape) for key, value in module.state_dict().items() if "net" not in key]
+    assert shapes == [(3,), (3,), (3,), (), (3,), (), (), (2,), (2,)]  # as 0.12.0 has stored them
+    assert module(torch.tensor(X)).dtype == torch.float32
+    np.testing.assert_allclose(module.double()(torch.tensor(X)).detach(), run.predict(X), 1e-12)
 
 
 def test_xarray_opens_predictions_for_missing_dates_and_latin_names():

@@ -135,17 +135,21 @@ def _has_plain_passes(units: UnitConverter) -> bool:
         is_bound = getattr(layer, "ops", None) is model.ops and layer.parameters is parameters
         if not (is_bound and layer.needs_input_gradient):
             return False
-    return not (_is_patched(model) or any(map(_is_patched, model.walk())))
+    if any(map(_is_patched, (model, *model.walk()))):
+        return False
+    return not _has_replaced_method(model.ops)
+
+
+def _has_replaced_method(instance: object) -> bool:
+    # A layer that was converted from PyTorch has its own `declare`, which no pass calls.
+    names = vars(instance).keys() - {"declare"}
+    return any(callable(getattr(type(instance), name, None)) for name in names)
 
 
 def _is_patched(part: nn.Model | nn.Layer) -> bool:
     """Return whether a user has replaced a method of an object, or `forward` of its class."""
-    kind = type(part)
-    # A layer that was converted from PyTorch has its own `declare`, which no pass calls.
-    if any(callable(getattr(kind, name, None)) for name in vars(part).keys() - {"declare"}):
-        return True
-    module = getattr(kind.forward, "__globals__", {}).get("__name__", "")
-    return not module.startswith("mpidl.")
+    module = getattr(type(part).forward, "__globals__", {}).get("__name__", "")
+    return _has_replaced_method(part) or not module.startswith("mpidl.")
 
 
 def _list_guards(model: nn.Model) -> Iterator[tuple[object, object]]:

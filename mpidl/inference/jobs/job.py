@@ -324,7 +324,12 @@ class PredictionJob:
             references=work.references,
         )
         names_axes = has_default(defaults, "named_output_axes")
-        return replace(sources, keeps_axis_names=not names_axes, moving=work.moving_coordinates)
+        return replace(
+            sources,
+            keeps_axis_names=not names_axes,
+            links_coordinates=bool(has_columns),
+            moving=work.moving_coordinates,
+        )
 
     def _conclude(
         self,

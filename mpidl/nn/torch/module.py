@@ -103,7 +103,6 @@ class TorchModule(Layer, PythonState):
     reports_gradients = True
     blueprint_type = ModuleBlueprint
     phases = 0  # the number of optimizers of `configure_optimizers`, once it is known
-    trial_request = TrialRequest()
     _seen_modes: frozenset[bool] = frozenset()
 
     def __init__(
@@ -190,8 +189,12 @@ class TorchModule(Layer, PythonState):
 
     def try_with(self, request: TrialRequest) -> None:
         """Give the test passes an interface, and access to real samples."""
-        self._blueprint.request(request)
-        self.trial_request = request
+        self._blueprint.set_request(request)
+
+    @property
+    def trial_request(self) -> TrialRequest:
+        """The request of the last call of `try_with`."""
+        return self._blueprint.request
 
     def _try(self, shape: Shape) -> ModuleTrial:
         is_first = not self._blueprint.trials

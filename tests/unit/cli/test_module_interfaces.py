@@ -40,6 +40,7 @@ model.name = "net.py:Net"
 optim = {name = "adam", lr = 0.01}
 train = {epochs = 1, global_batch = 8, output = "run"}
 """
+NEWEST = "--set defaults=0.13"
 
 
 def draw(steps=4, first=1):
@@ -106,14 +107,19 @@ def test_a_module_that_needs_real_ids_works_without_its_dataset(train, command, 
 
 @pytest.mark.core
 def test_a_module_that_takes_the_channel_axis_keeps_it_and_gets_no_false_remark(train):
-    text = train("self.a(self.b(h) if (site == 5).any() else h) * site")
+    text = train("self.a(self.b(h) if (site == 5).any() else h) * site", options=NEWEST)
     assert "not trained: table.weight " in text and "warning: net.py" not in text
-    predictor = mpidl.Predictor("run")
-    assert not predictor.spec.interface and predictor.meta.version == 12
+    assert not mpidl.Predictor("run").spec.interface
+
+
+def test_a_usual_module_keeps_the_version_of_its_checkpoint(train):
+    train("self.a(h) * site")
+    assert mpidl.Predictor("run").meta.version == 12
 
 
 def test_broadcasting_that_fits_only_the_dry_run_selects_scalars(train):
-    train("(self.a(h)[:, 0] * site).reshape(len(x), -1).expand(-1, 2)", y=np.c_[LABEL, LABEL])
+    forward = "(self.a(h)[:, 0] * site).reshape(len(x), -1).expand(-1, 2)"
+    train(forward, options=NEWEST, y=np.c_[LABEL, LABEL])
     assert mpidl.Predictor("run").spec.interface.scalars == ("site",)
 
 
@@ -125,7 +131,7 @@ def test_broadcasting_that_fits_only_the_dry_run_selects_scalars(train):
     ],
 )
 def test_other_inputs_than_those_of_a_data_loader_get_a_warning(train, forward, warning):
-    assert warning in train(forward)
+    assert warning in train(forward, options=NEWEST)
 
 
 def test_an_optional_argument_gets_the_feature_of_its_name(train, command, monkeypatch):

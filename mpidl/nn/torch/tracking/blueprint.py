@@ -129,11 +129,11 @@ class ModuleBlueprint:
         self.ignores_samples = False
         self._unseeded: list[str] = []
         self._overlapping: list[str] = []
-        self._request = TrialRequest()
+        self.request = TrialRequest()
 
-    def request(self, request: TrialRequest) -> None:
+    def set_request(self, request: TrialRequest) -> None:
         """Set the interface of the module, before its first test pass."""
-        self._request = request
+        self.request = request
         interface = request.interface
         structure = interface.outputs.structure if interface.outputs else None
         self.arguments = replace(
@@ -238,13 +238,13 @@ class ModuleBlueprint:
         passes = EvaluationPasses if self._only_evaluates else TrialPasses
         try:
             with self.disposable(module) as module, self._trying(module) as settings:
-                stored = self._request.samples
+                stored = self.request.samples
                 trial = try_module(
                     module, shape, self.arguments, self.title, settings, passes, stored
                 )
                 if stored is None or self.trials:
                     return trial
-                return TrialReview(module, trial, self._request).run(self.arguments)
+                return TrialReview(module, trial, self.request).run(self.arguments)
         except ConfigError:
             if self._samples == SAMPLES:
                 raise

@@ -51,8 +51,9 @@ class TrialReview:
         trial = self._trial
         arguments = trial.input.arguments
         is_usual = not (arguments.scalars or arguments.packer or trial.evaluation_error)
-        if is_usual and not trial.is_repeatable:
-            return trial  # further passes would advance its global state, and so change the run
+        may_repeat = self._request.may_repeat or arguments.needs_samples
+        if is_usual and not (may_repeat and trial.is_repeatable):
+            return trial  # further passes might advance its global state, and so change the run
         if trial.unused:
             trial = replace(trial, unused=self._find_unused())
         if trial.evaluation_error and self._is_regular(self._input):
