@@ -193,7 +193,7 @@ class TorchModule(Layer, PythonState):
 
     @property
     def trial_request(self) -> TrialRequest:
-        """The request of the last call of `try_with`."""
+        """Return the argument of the latest call of `try_with`."""
         return self._blueprint.request
 
     def _try(self, shape: Shape) -> ModuleTrial:
