@@ -36,16 +36,6 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_an_unused_parameter_does_not_advance_a_global_generator():
-    pytest.importorskip("torch")
-    predictions = []
-    for name, unused in (("plain", "None"), ("spare", "torch.nn.Linear(1, 1)")):
-        Path(f"{name}.py").write_text(NOISY % unused)
-        run = mpidl.fit(X, X[:, 0], model=f"{name}.py:Net", epochs=3, test=None, verbose=False)
-        predictions.append(run.predict(X))
-    np.testing.assert_array_equal(*predictions)
-
-
 LATE = """
 import torch
 
@@ -64,12 +54,15 @@ class Net(torch.nn.Module):
 """
 
 
-def test_an_unused_parameter_does_not_advance_a_global_counter():
+@pytest.mark.parametrize(
+    ("source", "epochs"), [(NOISY, 3), (LATE, 30)], ids=["generator", "counter"]
+)
+def test_an_unused_parameter_does_not_advance_global_state(source, epochs):
     pytest.importorskip("torch")
     predictions = []
-    for name, late in (("plain", "None"), ("spare", "torch.nn.Linear(1, 1)")):
-        Path(f"{name}.py").write_text(LATE % late)
-        run = mpidl.fit(X, X[:, 0], model=f"{name}.py:Net", epochs=30, test=None, verbose=False)
+    for name, unused in (("plain", "None"), ("spare", "torch.nn.Linear(1, 1)")):
+        Path(f"{name}.py").write_text(source % unused)
+        run = mpidl.fit(X, X[:, 0], model=f"{name}.py:Net", epochs=epochs, test=None, verbose=False)
         predictions.append(run.predict(X))
     np.testing.assert_array_equal(*predictions)
 

@@ -135,7 +135,7 @@ def _has_plain_passes(units: UnitConverter) -> bool:
         is_bound = getattr(layer, "ops", None) is model.ops and layer.parameters is parameters
         if not (is_bound and layer.needs_input_gradient):
             return False
-    if any(map(_is_patched, (model, *model.walk()))):
+    if _is_patched(model) or any(map(_is_patched, model.walk())):
         return False
     return not _has_replaced_method(model.ops)
 
