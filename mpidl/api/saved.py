@@ -18,7 +18,7 @@ from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_met
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.comm.polling import sleep_with_progress
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.files import partial_path, publish, sharedfs, write_file
+from mpidl.files import partial_path, publish, remove_tree, sharedfs, write_file
 from mpidl.files.lock import taking_turns
 from mpidl.observe.metrics import read_metrics
 from mpidl.report.stored import RESULT_FILES
@@ -108,7 +108,7 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
     """
     _check_target(source, target, overwrite=overwrite)
     partial = partial_path(target)
-    shutil.rmtree(partial, ignore_errors=True)
+    remove_tree(partial)
     (partial / "checkpoints").mkdir(parents=True)
     for file in {ckpt.find(source), source if source.is_file() else newest(source)}:
         name = ckpt.BEST if file == source else file.name

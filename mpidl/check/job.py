@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
 import tempfile
 import threading
@@ -21,6 +20,7 @@ from mpidl.check.trials import Trials, is_asynchronous
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.errors import ConfigError, MpidlError, SecurityError, os_words
+from mpidl.files import remove_tree
 from mpidl.log import muted_warnings, route_messages
 from mpidl.usercode.construction import constructing
 
@@ -37,7 +37,7 @@ def scratch_directory(parent: Path | None, output: Path, context: Context) -> It
     path = context.on_root(lambda: _create(parent, output), "creating a scratch directory", Path)
 
     def terminate(number: int, frame: FrameType | None) -> None:
-        shutil.rmtree(path, ignore_errors=True)
+        remove_tree(path)
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
 
@@ -48,7 +48,7 @@ def scratch_directory(parent: Path | None, output: Path, context: Context) -> It
         context.barrier()
     finally:
         # Every rank deletes it: a rank that fails alone aborts the others.
-        shutil.rmtree(path, ignore_errors=True)
+        remove_tree(path)
         if previous is not None:
             signal.signal(signal.SIGTERM, previous)
 

@@ -18,7 +18,6 @@ import faulthandler
 import math
 import os
 import re
-import shutil
 import signal
 import struct
 import threading
@@ -32,7 +31,7 @@ from typing import NamedTuple
 from mpidl.comm import journal
 from mpidl.comm.phases import PHASES
 from mpidl.errors import DataError
-from mpidl.files import reading, sharedfs
+from mpidl.files import reading, remove_tree, sharedfs
 from mpidl.files.outages import (
     ignoring_outages,
 )
@@ -527,4 +526,4 @@ def prune_jobs(run: Path) -> None:
     """Delete the records of all but the most recent jobs."""
     with ignoring_outages():
         for old in jobs(run)[:-JOBS_KEPT]:
-            shutil.rmtree(old, ignore_errors=True)
+            remove_tree(old)

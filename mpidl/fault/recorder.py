@@ -11,7 +11,6 @@ import mmap
 import os
 import re
 import resource
-import shutil
 import signal
 import socket
 import threading
@@ -37,7 +36,7 @@ from mpidl.fault.flight import (
     NodeSlot,
     Stacks,
 )
-from mpidl.files import sharedfs
+from mpidl.files import remove_tree, sharedfs
 from mpidl.files.outages import (
     describe_outage,
     ignoring_outages,
@@ -270,7 +269,7 @@ def open_recorder(run: Path, context: Context) -> Recorder | None:
         if recorder is not None:
             recorder.close(error)
         if context.is_root and folder:
-            shutil.rmtree(folder, ignore_errors=True)
+            remove_tree(folder)
         if context.is_root:
             logger.notice(f"no flight recorder, so 'mpidl why' will not work: {error.what}")
         return None

@@ -9,6 +9,7 @@ import functools
 import json
 import os
 import re
+import shutil
 import socket
 import stat
 import textwrap
@@ -36,6 +37,7 @@ from mpidl.log import logger
 from mpidl.messages import MessageText
 
 COLUMNS = 100
+REMOVAL_ATTEMPTS = 10
 
 
 def read_value(text: str) -> Any:
@@ -209,6 +211,18 @@ def sync_tree(path: Path) -> None:
             if not child.is_symlink():
                 sync_tree(child)
     sync(path)
+
+
+def remove_tree(path: Path | str) -> None:
+    """Delete as much of a directory as possible, without raising an error.
+
+    `shutil.rmtree` raises despite `ignore_errors` if another host deletes a subdirectory that it
+    has just opened. The next attempt continues with what is left.
+    """
+    for _ in range(REMOVAL_ATTEMPTS):
+        with suppress(OSError):
+            shutil.rmtree(path, ignore_errors=True)
+            return
 
 
 def check_folder(path: Path) -> None:

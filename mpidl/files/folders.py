@@ -12,7 +12,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from mpidl.files import sharedfs, sync
+from mpidl.files import remove_tree, sharedfs, sync
 from mpidl.files.outages import retry_io, retrying
 from mpidl.log import logger
 
@@ -72,7 +72,7 @@ def complete_replacement(folder: Path) -> bool:
             if old.with_suffix(".partial").is_dir():
                 move(old.with_suffix(".partial"), final)
                 sync(final.parent)
-                shutil.rmtree(old, ignore_errors=True)
+                remove_tree(old)
                 logger.notice(f"completed the interrupted replacement of {final}")
                 return True
     return False

@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 import math
 import os
-import shutil
 import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -25,7 +24,7 @@ from mpidl.comm import launcher
 from mpidl.comm.mpi import set_limit
 from mpidl.comm.polling import sleep_with_progress
 from mpidl.errors import UNDECODABLE, PlatformError
-from mpidl.files import sharedfs, write_file
+from mpidl.files import remove_tree, sharedfs, write_file
 from mpidl.files.decoding import decode_json
 from mpidl.files.sharedfs.kinds import is_local
 
@@ -99,7 +98,7 @@ def _lead(own: Path, size: int, decide: Callable[[Sequence[str]], bytes]) -> byt
     content = decide([entry.split(".", 2)[2] for entry in entries])
     write_file(folder / "answer", msgspec.json.encode(_Answer(entries, content)))
     _wait_for(folder, lambda: _list_entries(ranks).keys() - {0})
-    shutil.rmtree(folder, ignore_errors=True)
+    remove_tree(folder)
     return content
 
 

@@ -13,7 +13,6 @@ import math
 import os
 import random
 import resource
-import shutil
 import sys
 import threading
 import time
@@ -30,7 +29,7 @@ from mpidl.errors import LOST, STOPPED, UNDECODABLE, ConfigError
 from mpidl.fault import flight
 from mpidl.fault.flight import NodeSlot
 from mpidl.fault.recorder import Recorder
-from mpidl.files import sharedfs, write_file
+from mpidl.files import remove_tree, sharedfs, write_file
 from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.files.outages import (
     has_waited_since,
@@ -86,7 +85,7 @@ def begin_job(run: Path, script: Mapping[str, object]) -> tuple[Path, int]:
         step = last_step(run)
     job = flight.create_job(run)
     flight.prune_jobs(run)
-    shutil.rmtree(run / MARKERS, ignore_errors=True)
+    remove_tree(run / MARKERS)
     update_verification(run, stall="")
     return job, step
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import glob
 import os
-import shutil
 import signal
 import sys
 import tempfile
@@ -25,6 +24,7 @@ from mpidl.check.script.records import RandomPlan, ScriptStep
 from mpidl.check.script.restarts import check_restart, require_exact
 from mpidl.check.script.tolerance import RunTolerance
 from mpidl.errors import ConfigError, os_words
+from mpidl.files import remove_tree
 from mpidl.log import logger
 
 SEED, RESTART_SEED = 1, 2
@@ -77,7 +77,7 @@ class _Session:
 
     def _new_trial(self, *hidden: str, ranks: int = 0) -> ScriptTrial:
         number = next(self._numbers)
-        shutil.rmtree(self._scratch / f"trial-{number - 1}", ignore_errors=True)
+        remove_tree(self._scratch / f"trial-{number - 1}")
         command = replace(self._command, ranks=ranks or self._command.ranks)
         folder = self._scratch / f"trial-{number}"
         return ScriptTrial(command, folder, self._temporary, [*self._hidden, *hidden])

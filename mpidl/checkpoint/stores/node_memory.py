@@ -29,7 +29,7 @@ from mpidl.comm.context import Context
 from mpidl.data.storage.arrays.hash_tree import hash_blocks
 from mpidl.data.storage.locations import Bytes
 from mpidl.errors import CollectiveError, ConfigError
-from mpidl.files import is_own, node_folder, partial_path
+from mpidl.files import is_own, node_folder, partial_path, remove_tree
 from mpidl.files.threads import OptionalThread
 from mpidl.log import logger
 
@@ -263,7 +263,7 @@ class NodeStore:
 def delete_states(folder: Path) -> None:
     """Delete a snapshot directory if it exists and this user owns it."""
     if is_own(folder):
-        shutil.rmtree(folder, ignore_errors=True)
+        remove_tree(folder)
 
 
 def delete_forgotten(base: Path) -> None:

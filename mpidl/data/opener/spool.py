@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import secrets
-import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,7 +19,7 @@ from mpidl.comm.context import Context, together
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.data.storage.folder import create_unfinished
 from mpidl.errors import DataError
-from mpidl.files import reading, sharedfs, writing
+from mpidl.files import reading, remove_tree, sharedfs, writing
 
 ALIGNMENT = 64  # of each array in a file, as Arrow requires
 MAPPED_BYTES = 1 << 16  # a larger array is memory-mapped, so that a slice reads only its pages
@@ -138,4 +137,4 @@ def open_spool(
         yield spool
     finally:
         if rank == 0:
-            shutil.rmtree(folder, ignore_errors=True)
+            remove_tree(folder)

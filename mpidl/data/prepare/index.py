@@ -55,7 +55,7 @@ from mpidl.data.storage.described.origins_file import with_origins
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import DataError, MpidlError
-from mpidl.files import sync, writing
+from mpidl.files import remove_tree, sync, writing
 from mpidl.log import WarningText, Writer, logger, route_notes
 from mpidl.storage import choose_protection, current_operation
 
@@ -165,7 +165,7 @@ def index_files(
 
 def _abandon(unfinished: Path, error: MpidlError, paths: Sequence[Path], context: Context) -> None:
     if context.is_root:
-        shutil.rmtree(unfinished, ignore_errors=True)
+        remove_tree(unfinished)
         with suppress(MpidlError):
             for text in list_source_defects(error, paths):
                 logger.warning(text)

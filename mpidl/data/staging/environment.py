@@ -23,7 +23,7 @@ from mpidl.data.staging.store import UNPACKED, Original, hold_lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError, PlatformError, os_remedy
-from mpidl.files import partial_path, publish, sharedfs
+from mpidl.files import partial_path, publish, remove_tree, sharedfs
 
 PACK, DIGEST = "environment.tar", "sha256"
 _SCRIPT = 1 << 20  # bytes: larger files in bin/ are programs
@@ -130,7 +130,7 @@ def _pack_or_wait(prefix: Path, folder: Path) -> None:
         (partial / DIGEST).write_text(_sha256(partial / PACK))
         publish(partial, folder)
     except BaseException as error:
-        shutil.rmtree(partial, ignore_errors=True)
+        remove_tree(partial)
         if not isinstance(error, OSError) or not sharedfs.exists(folder / PACK):
             raise
 
@@ -189,7 +189,7 @@ def unpack(folder: Path, prefix: Path) -> None:
 def _unpack(folder: Path, prefix: Path) -> None:
     target = folder / UNPACKED
     partial = partial_path(target)
-    shutil.rmtree(partial, ignore_errors=True)  # of a job that was killed
+    remove_tree(partial)  # of a job that was killed
     partial.mkdir()
     _tar("--extract", "--file", str(folder / PACK), "-C", str(partial))
     before, after = _prefix_pattern(prefix, partial), str(target).encode()

@@ -27,7 +27,7 @@ from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
 from mpidl.data.storage.signed import open_manifest
 from mpidl.data.storage.staged_copy import STATE, CopiedFile, CopyDescription, NodeCopy, copied_name
 from mpidl.errors import DataError, MpidlError, UnreadableError, os_remedy
-from mpidl.files import is_own, node_folder, reserve, write_file
+from mpidl.files import is_own, node_folder, remove_tree, reserve, write_file
 from mpidl.storage import SIGNATURE
 
 
@@ -201,7 +201,7 @@ class HeldCopy:
     def discard(self) -> None:
         """Release the copy, and free its reserved space if it is empty and no job uses it."""
         if not self.copy.count_arrived() and self._using.take():
-            shutil.rmtree(self.copy.folder, ignore_errors=True)
+            remove_tree(self.copy.folder)
         self.release()
 
     def release(self) -> None:
@@ -274,7 +274,7 @@ class Store:
         os.utime(folder.with_suffix(".use"))
         copy = self._existing(folder)
         if copy is None and using.take():
-            shutil.rmtree(folder, ignore_errors=True)
+            remove_tree(folder)
             try:
                 copy = self._create(original, folder)
             except BaseException:
@@ -311,7 +311,7 @@ class Store:
                 reserve(partial / file.name, file.size)
                 os.truncate(partial / file.name, file.size)
         except BaseException:
-            shutil.rmtree(partial, ignore_errors=True)
+            remove_tree(partial)
             raise
         partial.rename(folder)
         return NodeCopy(folder)
@@ -350,7 +350,7 @@ class Store:
     def _delete_unused(self, using: Path) -> None:
         lock, folder = Lock(using), using.with_suffix("")
         if lock.take():
-            shutil.rmtree(folder, ignore_errors=True)
+            remove_tree(folder)
             for path in (using, folder.with_suffix(".fill")):
                 path.unlink(missing_ok=True)
         lock.release()

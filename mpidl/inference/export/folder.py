@@ -15,7 +15,7 @@ from mpidl.comm.context import Context
 from mpidl.data.admission import DataAccess
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.extras import load_extra
-from mpidl.files import partial_path, publish, sync, sync_tree, writing
+from mpidl.files import partial_path, publish, remove_tree, sync, sync_tree, writing
 from mpidl.inference.export.formats import AUTO, EXPORTERS, SHARD_MIB, Exporter, FolderLayout
 from mpidl.inference.export.preprocessing import list_outer_parts
 from mpidl.inference.predict import Predictor
@@ -151,7 +151,7 @@ class HuggingFaceFolder(Exporter):
     def _writing(self) -> Iterator[Path]:
         """Yield a temporary folder, whose files are published if the `with` block succeeds."""
         partial = partial_path(self.path)
-        shutil.rmtree(partial, ignore_errors=True)
+        remove_tree(partial)
         try:
             with writing(self.path):
                 partial.mkdir(parents=True)
@@ -173,7 +173,7 @@ class HuggingFaceFolder(Exporter):
             what = f"the model cannot be exported: {error}"
             raise ConfigError(what, file=self.path, remedy=remedy) from error
         finally:
-            shutil.rmtree(partial, ignore_errors=True)
+            remove_tree(partial)
 
     def _no_model_error(self) -> ConfigError:
         return ConfigError(

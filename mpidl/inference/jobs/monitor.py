@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ from mpidl.errors import ConfigError, DataError, SecurityError, outage_code
 from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
 from mpidl.fault.limits import start_watchdog
 from mpidl.fault.recorder import Recorder, open_recorder
+from mpidl.files import remove_tree
 from mpidl.files.outages import ignoring_outages, retrying
 
 
@@ -70,7 +70,7 @@ class JobMonitor:
         self._context.barrier()
         if self._context.is_root:
             with ignoring_outages():  # `ignore_errors` misses a failed fstat
-                shutil.rmtree(records, ignore_errors=True)
+                remove_tree(records)
             _remove_if_empty(folder)
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import shutil
 from pathlib import Path
 from typing import IO
 
 from mpidl.errors import DataError
-from mpidl.files import reading, sync
+from mpidl.files import reading, remove_tree, sync
 
 Place = tuple[int, int, int]  # rank, offset and size in bytes
 
@@ -68,4 +67,4 @@ class PartFiles:
 
     def remove(self) -> None:
         """Delete the files of all ranks."""
-        shutil.rmtree(self.folder, ignore_errors=True)
+        remove_tree(self.folder)

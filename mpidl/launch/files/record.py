@@ -6,7 +6,6 @@ Each rank of each job appends to its own file in the run directory, so a kill lo
 from __future__ import annotations
 
 import json
-import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -14,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from mpidl.errors import UNDECODABLE
-from mpidl.files import sharedfs
+from mpidl.files import remove_tree, sharedfs
 from mpidl.files.decoding import decode_tree
 from mpidl.migrations.stamps import add_version, check_version
 
@@ -96,4 +95,4 @@ class RunFiles:
     def remove_scratch(self) -> None:
         """Delete what interrupted saves have left. No rank of the run may be running."""
         for folder in filter(sharedfs.exists, self._scratch):
-            shutil.rmtree(folder, ignore_errors=True)
+            remove_tree(folder)

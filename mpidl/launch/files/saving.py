@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 
 from mpidl.errors import outage_code
-from mpidl.files import sharedfs, sync
+from mpidl.files import remove_tree, sharedfs, sync
 from mpidl.launch.files.record import SCRATCH_PREFIX
 from mpidl.log import logger
 
@@ -108,7 +108,7 @@ def replace_safely(
                 shutil.copyfile(partial, target)
         return True
     finally:
-        shutil.rmtree(scratch, ignore_errors=True)
+        remove_tree(scratch)
 
 
 @contextmanager
@@ -182,7 +182,7 @@ def _copy_aside(target: Path) -> Path | None:
 
 def _remove_copy(copy: Path | None) -> None:
     if copy is not None:
-        shutil.rmtree(copy.parent, ignore_errors=True)
+        remove_tree(copy.parent)
 
 
 def _restore(copy: Path, target: Path) -> None:
@@ -225,7 +225,7 @@ def _is_open(target: Path) -> bool:
 def _remove_abandoned(folder: Path) -> None:
     for scratch in folder.glob(f"{SCRATCH_PREFIX}*"):
         if _has_died(scratch.name.removeprefix(SCRATCH_PREFIX)):
-            shutil.rmtree(scratch, ignore_errors=True)
+            remove_tree(scratch)
 
 
 def _create_like(partial: Path, target: Path) -> bool:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import io
 import pickle
-import shutil
 import sys
 from functools import cache
 from itertools import islice
@@ -20,7 +19,7 @@ from typing import Any
 import torch
 
 from mpidl.errors import ConfigError
-from mpidl.files import partial_path, publish
+from mpidl.files import partial_path, publish, remove_tree
 from mpidl.launch.verify.history import BEST_SCORES
 from mpidl.log import logger
 from mpidl.nn.torch.lightning.classes import lightning_bases
@@ -273,7 +272,7 @@ class LightningFit:
         if checkpoints.rank == 0:
             publish(partial_path(file), file)
             for old in checkpoints.complete()[:-KEEP]:
-                shutil.rmtree(old, ignore_errors=True)
+                remove_tree(old)
         checkpoints.finish(step)
 
     def clean(self, checkpoint: dict[str, Any]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import shutil
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -27,6 +26,7 @@ from mpidl.errors import (
 )
 from mpidl.fault.flight import prune_jobs
 from mpidl.fault.recorder import Recorder, open_recorder
+from mpidl.files import remove_tree
 from mpidl.log import logger
 from mpidl.optim import RunState
 from mpidl.report.confusion import MAX_CLASSES, Confusion, write_confusion
@@ -177,7 +177,7 @@ class FlightObserver(Observer):
     def _discard(self, record: Path) -> None:
         """Delete the flight recorder files of a job that failed at start-up from bad input."""
         if self._is_root:
-            shutil.rmtree(record.parent, ignore_errors=True)
+            remove_tree(record.parent)
             with suppress(OSError):
                 record.parent.parent.rmdir()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from itertools import count
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from mpidl.checkpoint.retention import (
 from mpidl.errors import (
     ConfigError,
 )
+from mpidl.files import remove_tree
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option, SettingName
 from mpidl.report.stored import RESULT_FILES
@@ -60,7 +60,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     for path in (*existing, *old, *results):
         path.unlink(missing_ok=True)
     if existing:  # a new run, also for the trackers
-        shutil.rmtree(output / "trackers", ignore_errors=True)
+        remove_tree(output / "trackers")
     if overwrite:
         ckpt.forget_attempts(folder)
     for path in (output / "tensorboard").glob("events.*"):

@@ -1,7 +1,10 @@
 """`mpidl check` on one rank: its JSON, and the files that it writes."""
 
+import errno
 import json
+import os
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -60,6 +63,29 @@ def test_scratch_checkpoints_of_an_encrypted_run_are_encrypted(config, keys, cap
 def test_scratch_directory_is_removed_after_an_error(tmp_path, config):
     assert main(["check", config, "--set", "optim.lr=1e30"]) == 1
     assert not list(tmp_path.glob("mpidl-check-*"))
+
+
+def test_another_host_may_delete_the_scratch_directory_at_the_same_time(
+    tmp_path, config, monkeypatch
+):
+    fstat, deleted = os.fstat, []
+
+    def lose_directory(descriptor):
+        path = Path(f"/proc/self/fd/{descriptor}").readlink()
+        if not deleted and path.name == "run1" and path.parent.name.startswith("mpidl-check-"):
+            deleted.append(path)
+            shutil.rmtree(path)
+            raise OSError(errno.ESTALE, "Stale file handle")
+        return fstat(descriptor)
+
+    def remove(path, rmtree=shutil.rmtree, **options):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fstat", lose_directory)
+            rmtree(path, **options)
+
+    monkeypatch.setattr(shutil, "rmtree", remove)
+    assert main(["check", config]) == 0
+    assert deleted and not list(tmp_path.glob("mpidl-check-*"))
 
 
 def test_missing_scratch_directory_names_the_option(tmp_path, config, capsys):

@@ -120,7 +120,7 @@ def test_consent_covers_the_code_and_its_arguments(shell, change):
 
 
 def test_encryption_covers_the_function_and_the_spool(shell, keys, monkeypatch):
-    monkeypatch.setattr("mpidl.data.opener.spool.shutil.rmtree", lambda *_, **__: None)
+    monkeypatch.setattr("mpidl.data.opener.spool.remove_tree", lambda _: None)
     prepare(shell, f"{OPTIONS} --seal-for alice")
     shell("train run.toml")
     shell("predict run new.bin --out p.nc")
