@@ -14,7 +14,7 @@ from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
 from mpidl.fault.limits import start_watchdog
 from mpidl.fault.recorder import Recorder, open_recorder
 from mpidl.files import remove_tree
-from mpidl.files.outages import ignoring_outages, retrying
+from mpidl.files.outages import retrying
 
 
 class JobMonitor:
@@ -69,8 +69,7 @@ class JobMonitor:
     def _remove(self, records: Path, folder: Path) -> None:
         self._context.barrier()
         if self._context.is_root:
-            with ignoring_outages():  # `ignore_errors` misses a failed fstat
-                remove_tree(records)
+            remove_tree(records)
             _remove_if_empty(folder)
 
 
