@@ -22,6 +22,7 @@ WIDTH = 1024
 BATCH = 8
 STEPS = 10
 TIMED = 6  # the last steps
+ROUNDS = 3  # one slow run without compression would inflate every speedup
 
 
 def network(input_shape: Any, outputs: int) -> list[Layer]:
@@ -46,9 +47,14 @@ def time_step(compression: str) -> float:
 
 
 def main() -> None:
-    plain = time_step("none")
-    row = {"link, Mbit/s": sys.argv[1], "step, ms": f"{1000 * plain:.0f}"}
-    row |= {name: f"{plain / time_step(name):.2f}" for name in COMPRESSORS}
+    rounds = [{name: time_step(name) for name in ("none", *COMPRESSORS)} for _ in range(ROUNDS)]
+    times = {name: [one[name] for one in rounds] for name in rounds[0]}
+    low, plain, high = np.quantile(times["none"], [0, 0.5, 1])
+    row = {
+        "link, Mbit/s": sys.argv[1],
+        "step, ms": f"{1000 * plain:.0f} ({1000 * low:.0f} to {1000 * high:.0f})",
+    }
+    row |= {name: f"{plain / np.median(times[name]):.2f}" for name in COMPRESSORS}
     if mpidl.init().is_root:
         print(markdown_table([row]))
 
