@@ -155,3 +155,15 @@ def test_the_job_requeues_itself_if_mpirun_notices_the_loss_before_slurm(tmp_pat
         assert "asking SLURM" in wait_for_job(hosts)
         assert max(read_run(tmp_path / "disturbed")[1]) == 40
         check_blame(tmp_path / "disturbed", node)
+
+
+@pytest.mark.parametrize("node", [1, 2])
+def test_a_script_outlasts_the_leftovers_of_a_lost_launch(tmp_path: Path, node: int) -> None:
+    """A requeued job repeats its step ids, so a PMIx socket of the lost step can be in the way."""
+    (tmp_path / "once.py").write_text("import os; open(f'rank{os.environ[\"RANK\"]}', 'x')")
+    with Hosts(tmp_path, 2) as hosts:
+        hosts.start_slurm()
+        (hosts.local_tmp(node) / "slurmd/stepd.slurm.pmix.1.1").touch()
+        submit(hosts, JobKind("once.py", Path.read_bytes), "")
+        assert "srun has not started the ranks" in wait_for_job(hosts)
+    assert sorted(path.name for path in tmp_path.glob("rank?")) == ["rank0", "rank1"]

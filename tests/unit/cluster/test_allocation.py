@@ -85,9 +85,19 @@ def run_script(code, **more):
 
 
 @pytest.mark.parametrize("probes", [[], ["true", "true"]])
-def test_a_script_that_srun_has_not_started_is_tried_again(probes, tmp_path):
-    assert run_script("echo >>starts", probes=probes) == (76, "")
+@pytest.mark.parametrize(("srun", "status"), [(0, 76), (137, 137), (143, 137), (16, 16)])
+def test_a_script_that_srun_has_not_started_is_tried_again(probes, srun, status, tmp_path):
+    assert run_script(f"echo >>starts; exit {srun}", probes=probes) == (status, "")
     assert len((tmp_path / "starts").read_text()) == MAX_IDLE
+
+
+@pytest.mark.parametrize(
+    ("code", "more", "status"),
+    [(": >job.leader", {}, 137), (":", {"wrapper": "container"}, 137), (":", {}, 1)],
+)
+def test_other_failures_of_a_script_without_checkpoints_end_the_job(code, more, status, tmp_path):
+    assert run_script(f"{code}; echo >>starts; exit {status}", **more) == (status, "")
+    assert len((tmp_path / "starts").read_text()) == 1
 
 
 @pytest.mark.parametrize(
