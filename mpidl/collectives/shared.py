@@ -32,6 +32,7 @@ from mpidl.collectives.reduction import (
     tree_reduce,
 )
 from mpidl.comm import binding, losses, mpi, objects
+from mpidl.comm.activity import note_shared_exchange
 from mpidl.comm.journal import signature
 from mpidl.comm.protected import probe_handle
 from mpidl.errors import CollectiveError, os_remedy
@@ -321,6 +322,7 @@ class SharedNode:
             return
         codes = dtype.itemsize, NUMBERS[dtype.num], OP_CODES[op]
         if what in BLOCKS:
+            note_shared_exchange(what)
             self.check(
                 self._blocks(self.node_address, buffer.ctypes.data, n, *codes, BLOCKS[what], mark)
             )

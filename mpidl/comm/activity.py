@@ -111,6 +111,7 @@ RECORDED = (
 SENDS = ("Sendrecv", "Isend")  # of the rounds of our own collectives
 # Process-wide, as MPI's communicators: the watchdog looks at all of them.
 _created: Counter[Any] = Counter()
+_message_hook: Callable[[str], None] | None = None
 _activities: weakref.WeakSet[Activity] = weakref.WeakSet()
 _meetings: dict[tuple[object, ...], Activity] = {}
 _lock = threading.RLock()
@@ -417,6 +418,8 @@ def on_messages(hook: Callable[[str], None] | None) -> None:
 
     Fault injection uses this to kill a rank between two messages. Pass None to remove the hook.
     """
+    global _message_hook
+    _message_hook = hook
     kind = _watched_type()
     for name in SENDS:
         if hook is None:
@@ -424,6 +427,12 @@ def on_messages(hook: Callable[[str], None] | None) -> None:
                 delattr(kind, name)
         else:
             setattr(kind, name, _with_hook(hook, getattr(mpi.load().Intracomm, name)))
+
+
+def note_shared_exchange(collective: str) -> None:
+    """Call the hook of `on_messages` for a collective that uses shared memory instead."""
+    if _message_hook is not None:
+        _message_hook(collective)
 
 
 def _with_hook(hook: Callable[[str], None], method: Callable[..., Any]) -> Callable[..., Any]:

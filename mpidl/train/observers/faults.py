@@ -45,9 +45,9 @@ class SimulatedFaults(Observer):
             own.loss = math.nan
 
     def run_finished(self, result: RunResult) -> None:
-        """Report the simulated faults that were scheduled for after the end of the run."""
+        """Report the simulated faults whose step or place the run has not reached."""
         for fault in self.injector.waiting:
-            logger.notice(f"{fault.text} did not happen: the run has ended before", LOUD)
+            logger.notice(f"{fault.text} did not happen: the run has not reached that point", LOUD)
         if not self._has_computed and (self.injector.poisoned or self.injector.slower > 1):
             what = f"slow and nan had no effect on rank {self.injector.rank}"
             logger.notice(f"{what}, which ran no forward pass: choose a worker", LOUD)

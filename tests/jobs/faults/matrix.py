@@ -28,7 +28,7 @@ import pytest
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
 from mpidl.fault.diagnosis import Verdict, diagnose
 from mpidl.fault.flight import jobs, read_all
-from tests.jobs.faults.rows import ROWS, Row
+from tests.jobs.faults.rows import ANY_PHASE, ROWS, Row
 from tests.jobs.helpers import LIMIT, Job, finish, start, wait_until
 from tests.paths import ROOT
 from tests.support.hosts import Hosts
@@ -36,6 +36,7 @@ from tests.support.jobs.small_run import write_run
 
 PAGE = ROOT / "docs" / "evidence" / "tables.md"
 WATCHDOG = 15  # seconds; a rank that starts while the machine is busy is no hang
+RETRY_SECONDS = "2"  # for which a full disk is tried again
 STEPS, ACCURACY = 63, 0.95  # of the undisturbed run, which has 100 %
 _CLEAN: dict[tuple[int, tuple[str, ...]], bytes] = {}
 TABLE = re.compile(r"(<!-- begin table faults -->\n).*?(<!-- end faults -->)", re.DOTALL)
@@ -106,7 +107,7 @@ def _play(row: Row, folder: Path, seed: int, hosts: Hosts | None) -> Outcome:
         problems.append("samples were lost or came twice: its parameters are others")
     if count != row.jobs:
         problems.append(f"took {count} jobs, not {row.jobs}")
-    if row.verdict is not None and (verdict is None or _short(verdict) != row.verdict):
+    if row.verdict is not None and (verdict is None or not _agrees(verdict, row.verdict)):
         problems.append(f"'mpidl why' says: {verdict and (_short(verdict), verdict.sentence)}")
     return Outcome(tuple(problems), count, slowest)
 
@@ -126,7 +127,9 @@ def _job(row: Row, folder: Path, seed: int, hosts: Hosts | None, *, first: bool)
 def _run(row: Row, command: Sequence[str], hosts: Hosts | None) -> Job:
     if hosts is not None:
         return hosts.run(row.ranks, *command)
-    return finish(start(row.ranks, *command, launcher=row.launcher))
+    return finish(
+        start(row.ranks, *command, launcher=row.launcher, MPIDL_RETRY_SECONDS=RETRY_SECONDS)
+    )
 
 
 def _command(row: Row, folder: Path) -> list[str]:
@@ -158,6 +161,11 @@ def _undisturbed(folder: Path, row: Row) -> bytes:
 
 def _short(verdict: Verdict) -> tuple[str, tuple[int, ...], str]:
     return verdict.what, verdict.ranks, verdict.phase
+
+
+def _agrees(verdict: Verdict, expected: tuple[str, tuple[int, ...], str]) -> bool:
+    what, ranks, phase = expected
+    return _short(verdict) == (what, ranks, verdict.phase if phase == ANY_PHASE else phase)
 
 
 def table(found: Iterable[tuple[Row, list[Outcome]]]) -> str:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 STEPS = "5..55"  # of 63: where random faults strike
+ANY_PHASE = "any"  # the training continues while a thread writes the checkpoint
 
 
 @dataclass(frozen=True)
@@ -85,7 +86,7 @@ def kills() -> list[Row]:
         "reduce-scatter": (f"reduce_scatter={STEPS}", "backward", zero),
         "all-gather": (f"all_gather={STEPS}", "reduce", zero),
         "checkpoint": (f"checkpoint={STEPS}", "checkpoint", ()),
-        "checkpoint, a moment later": ("checkpoint=5..40+0.01", "checkpoint", ()),
+        "checkpoint, a moment later": ("checkpoint=5..40+0.01", ANY_PHASE, ()),
         "evaluation": ("evaluate=5..40", "evaluate", ()),
     }
     return [

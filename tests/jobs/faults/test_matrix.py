@@ -11,7 +11,12 @@ from tests.jobs.faults.rows import ROWS
 
 pytestmark = pytest.mark.needs("cluster")
 
-SAMPLE = ("kill -9, all-reduce, rank 1", "disk full at a checkpoint")
+SAMPLE = (
+    "kill -9, all-reduce, rank 1",
+    "kill -9, reduce-scatter, rank 0",
+    "kill -9, all-gather, rank 1",
+    "disk full at a checkpoint",
+)
 
 
 @pytest.mark.slow
