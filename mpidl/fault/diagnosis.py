@@ -76,7 +76,10 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
         then = reported[0].ended  # ranks that were stopped may have run again since
         if frozen := _frozen(named, then):
             return _blame("frozen", frozen, flights, then)
-        all_arrived = all(_entered_collective(other, reported[0]) for other in named)
+        all_arrived = all(
+            _entered_collective(other, reported[0]) or _misses_result(other, flights)
+            for other in named
+        )
         return _blame("network" if all_arrived else "hung", named, flights, then)
     if not runs and (lost := _on_lost_nodes(flights)):
         return _blame("killed", lost, flights)
@@ -125,6 +128,17 @@ def _entered_collective(suspect: Flight, waits: Flight) -> bool:
         return sum((each.what, each.nbytes, each.step) == wanted for each in flight.collectives)
 
     return begun(suspect) >= begun(waits)
+
+
+def _misses_result(suspect: Flight, flights: Sequence[Flight]) -> bool:
+    """Return whether a rank is behind only since it waits in an all-reduce that all have entered.
+
+    Other records may span work of the rank itself, such as writing a file.
+    """
+    call = suspect.call
+    if call is None or not call.what.lower().startswith(("all_reduce", "allreduce")):
+        return False
+    return all(_entered_collective(other, suspect) for other in flights)
 
 
 def _on_lost_nodes(flights: Sequence[Flight]) -> list[Flight]:

@@ -97,6 +97,24 @@ def test_a_message_of_a_rank_that_has_gone_on_was_lost() -> None:
     assert verdict([twice, rank(1, collectives=(done,))]).what == "hung"
 
 
+@pytest.mark.parametrize(
+    ("name", "has_entered", "what"),
+    [
+        ("all_reduce (sum), gradients", True, "network"),
+        ("Allreduce", True, "network"),
+        ("all_reduce (sum), gradients", False, "hung"),
+        ("ShardWriter (commit)", True, "hung"),
+    ],
+)
+def test_a_rank_falls_behind_if_its_last_message_is_lost(name, has_entered, what) -> None:
+    call = Collective(name, "running", NOW - 10, nbytes=40)
+    ahead = replace(call, state="done", ended=NOW - 9), replace(call, what="barrier")
+    reporter = rank(0, collectives=ahead, end="watchdog", ended=NOW, causes=(1,), reason="...")
+    third = rank(2, collectives=ahead if has_entered else ())
+    found = verdict([reporter, rank(1, collectives=(call,)), third])
+    assert (found.what, found.ranks) == (what, (1,))
+
+
 def test_a_hang_is_seen_while_it_lasts() -> None:
     found = verdict([waiting(0), waiting(1), rank(2, "read"), waiting(3)], runs=True)
     assert (found.what, found.ranks, found.phase) == ("awaited", (2,), "read")
