@@ -159,7 +159,7 @@ def test_the_job_requeues_itself_if_mpirun_notices_the_loss_before_slurm(tmp_pat
 
 @pytest.mark.parametrize("node", [1, 2])
 def test_a_script_outlasts_the_leftovers_of_a_lost_launch(tmp_path: Path, node: int) -> None:
-    """A requeued job repeats its step ids, so a PMIx socket of the lost step can be in the way."""
+    # A requeued job repeats its step ids, so a PMIx socket of the lost step can be in the way.
     (tmp_path / "once.py").write_text("import os; open(f'rank{os.environ[\"RANK\"]}', 'x')")
     with Hosts(tmp_path, 2) as hosts:
         hosts.start_slurm()
