@@ -469,7 +469,7 @@ def fit(
             validation: The validation set, in the same forms as `test`. It selects the best
             checkpoint. Defaults to 0.2 if `test` is not given either. A dataset folder is never
             split; its "validation" split is used if it has one.
-            defaults: The release whose recommended defaults apply, such as "0.13".
+            defaults: The release whose recommended defaults apply, such as "0.14".
             batch_size: Global batch size, summed over all ranks.
             seed: Random seed for weight initialization and shuffling.
             task: "classification", "regression", ... (default: inferred from the labels).

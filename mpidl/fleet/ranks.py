@@ -108,7 +108,7 @@ def init(
         comm: The ranks that train. Defaults to the ranks of an earlier `init`, or to all ranks.
             Only these ranks call this package, and they never wait for other ranks.
         is_collective: Accepted for compatibility with PaddlePaddle; must be True.
-        defaults: The release whose recommended defaults apply, such as "0.13", as in a run.
+        defaults: The release whose recommended defaults apply, such as "0.14", as in a run.
         options: The strategy's options, as in the [sync] section. They override the options of a
             `DistributedStrategy`.
 

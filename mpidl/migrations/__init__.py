@@ -31,6 +31,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 10): 11,
     ("checkpoint", 11): 12,
     ("checkpoint", 12): 13,
+    ("checkpoint", 13): 14,
 }
 
 

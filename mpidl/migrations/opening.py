@@ -62,6 +62,7 @@ FORMATS = {
             11: "0.11.0",
             12: "0.12.0",
             13: "0.13.0",
+            14: "0.14.0",
         },
     ),
     "sealed file": Format("files for recipients, see docs/guide/security.md", {1: "0.2.0"}),

@@ -37,7 +37,7 @@ from mpidl.usercode.code import is_code
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 13  # `FEATURES` lists what each version adds
+VERSION = 14  # `FEATURES` lists what each version adds
 LOG_VERSION = 13  # also written for a hand-built model with logarithmic scales
 LOOP_STATE_VERSION = 12  # also written for a loop's other networks, device arrays and schedules
 SPATIAL_VERSION = 11
@@ -307,6 +307,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
+    VERSION: VersionFeatures("0.14"),
     LOG_VERSION: VersionFeatures(
         "0.13",
         ("data.log", "task.prediction"),

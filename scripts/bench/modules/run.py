@@ -28,7 +28,7 @@ from ticks import COUNT, PID, SAMPLES, TIMES, open_cells
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[2] / "examples"
-NEWEST, EARLIER = "0.13", "0.11"
+NEWEST, EARLIER = "0.14", "0.11"
 COLUMNS = (
     "model",
     "samples per rank",

@@ -28,6 +28,7 @@ COMMITS = {
     "0.10.0": "ca45d587",
     "0.11.0": "9dec4bfe",
     "0.12.0": "406e8ea7",
+    "0.13.0": "023d46d05",
 }
 LAST_RELEASE = [*COMMITS][-1]
 CORRECTIONS = Path(__file__).with_name("corrections.toml")

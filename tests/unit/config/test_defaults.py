@@ -70,6 +70,13 @@ def test_the_entries_of_a_release_never_change():
             "kept_time_limit",
             "first_rank_values",
         ],
+        "0.13": [
+            "xarray_axes",
+            "coordinate_columns",
+            "log_scales",
+            "merged_quantiles",
+            "repeated_dry_run",
+        ],
     }
     assert mpidl.__version__.startswith(f"{NEWEST}.")
     settings = [each for name in DEFAULTS for each in DEFAULTS[name] if isinstance(each, Default)]
