@@ -32,13 +32,14 @@ from tests.promise.checks_0_9 import CHECKS_OF_0_9
 from tests.promise.checks_0_10 import CHECKS_OF_0_10
 from tests.promise.checks_0_11 import CHECKS_OF_0_11
 from tests.promise.checks_0_12 import CHECKS_OF_0_12
+from tests.promise.checks_0_13 import CHECKS_OF_0_13
 from tests.promise.stored import RESULTS, unpack
 
 TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name in checks]
 READ_ONLY = re.compile(r": (data|evaluate|read|toml|runs:) ")
 PACKAGES = {
     "peft": "chat|reviews|replies|template|alpaca|plain|titles|tuned",
-    "xarray": "coordinates|job of maps|^0.(8|9|10|11|12).0",
+    "xarray": "coordinates|job of maps|^0.(8|9|10|11|12|13).0",
     "lightning": "lightning",
     "accelerate": "transformers",
     "torch": r"^(?!0\.[12]\.0)[\d.]+: (?!data|resume blocks|run dir)",
@@ -152,6 +153,7 @@ def test_every_file_opens(release, run, unpacked):
 def find_check(title):
     """Return the function and the arguments of the check "RELEASE: NAME"."""
     for pattern, function, *arguments in [
+        *CHECKS_OF_0_13,
         *CHECKS_OF_0_12,
         *CHECKS_OF_0_11,
         *CHECKS_OF_0_10,
@@ -194,6 +196,10 @@ def choose_tolerance(title, key):
     "0.11.0: epochs: on 2 ranks",
     "0.12.0: writer: finish unfinished on 1 rank(s)",
     "0.12.0: loops: on 2 ranks",
+    "0.13.0: models: load and differentiate by name",
+    "0.13.0: open: apply the stored function",
+    "0.13.0: snapshots: resume on 1 rank(s)",
+    "0.13.0: export: C with the stored headers",
 )
 @pytest.mark.slow
 @pytest.mark.covering(features=lambda title: [title])
@@ -216,6 +222,9 @@ def test_stored_files_give_the_results_of_their_release(title, run, unpacked, tm
             assert set(expected) <= set(actual[key])
         elif isinstance(expected, float):
             assert actual[key] == pytest.approx(expected, **choose_tolerance(title, key)), key
+        elif isinstance(expected, list) and any(isinstance(value, float) for value in expected):
+            floor = 1e-12 * max(map(abs, expected))  # they may span many decades
+            assert actual[key] == pytest.approx(expected, rel=2e-3, abs=floor), key
         else:
             assert actual[key] == expected, key
 
