@@ -117,7 +117,7 @@ class _DeferredNode:
         if name.startswith("_"):
             raise AttributeError(name)
         self._group._complete()
-        return getattr(self._group.shared, name)
+        return getattr(self._group._node, name)
 
 
 # MPI's own registry of attributes is process-wide: groups of mpi4py communicators are freed by it.
@@ -167,6 +167,7 @@ class Group(Activity):
 
     _is_incomplete = False  # whether it comes from a reservation, and has run no collective
     _reservation: Reservation | None = None
+    _node: SharedNode | None = None  # the memory behind `shared`, which a program may replace
 
     def __init__(self, comm: MPITypes.Comm | Context, *, name: str = "world") -> None:
         mpi.initialize()
@@ -222,8 +223,29 @@ class Group(Activity):
             raise CollectiveError(f"the group {self.name!r} has been freed", remedy=remedy)
         if self._is_incomplete:
             with self.during(CREATION):
+                assigned = self._find_assigned()
                 self._survey_ranks()
+            vars(self).update(assigned)
             self._is_incomplete = False
+
+    def _find_assigned(self) -> dict[str, object]:
+        """Return the attributes that the program has assigned since the reservation. Collective."""
+        assigned: dict[str, object] = {}
+        kept: list[str] = []
+        for name, provisional in self._provisional.items():
+            if getattr(self, name) is not provisional:
+                assigned[name] = getattr(self, name)
+            elif provisional:  # otherwise, switching it off cannot be noticed
+                kept.append(name)
+        by_rank = objects.allgather(self.comm, kept, list[str])
+        # Ranks that differ in these attributes would wait for each other forever.
+        for name in sorted(assigned.keys() & set().union(*by_rank) - {"tuning_table"}):
+            logger.shared_warning(
+                f"{name!r} of the group {self.name!r} is reset, because only some ranks have "
+                "assigned it\n  what to do: assign it on all ranks of the group"
+            )
+            del assigned[name]
+        return assigned
 
     def _survey_ranks(self) -> None:
         MPI = mpi.load()
@@ -241,7 +263,8 @@ class Group(Activity):
             self.piece = tcp.choose_piece(self.comm, self.nodes)
         shareable = not self.protected or self.comm.shares_memory
         several = shareable and self._may_share() and self.node_comm.Get_size() > 1
-        self.shared: Any = SharedNode(self.node_comm, self) if several else None
+        self._node = SharedNode(self.node_comm, self) if several else None
+        self.shared: Any = self._node
         self.shares = bool(objects.largest(self.comm, self.shared is not None))
         kernels = self.shared is not None and self.shared.compiled
         self.fast = self.shared if self.node_count == 1 and kernels else None
@@ -403,8 +426,8 @@ class Group(Activity):
         self.fast = None
         self.rings.clear()
         self.tensor_sums.clear()
-        if self.shared is not None and not self._is_incomplete:
-            self.shared.free()
+        if self._node is not None:
+            self._node.free()
         for route in self._routes.values():
             if route.by_nccl is not None:
                 route.by_nccl.communicator.release()
@@ -435,6 +458,8 @@ class Group(Activity):
         self.shares = shareable and self.node_count < self.size and has_room(BYTES * local_size)
         self.shared = _DeferredNode(self) if self.shares and local_size > 1 else None
         self.fast = self.shared if self.node_count == 1 and load_library() else None
+        names = "shares", "shared", "fast", "mixed", "tuning_table"
+        self._provisional = {name: getattr(self, name) for name in names}
 
 
 def share_within_run(group: Group) -> Group:

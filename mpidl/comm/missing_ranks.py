@@ -20,6 +20,8 @@ from mpidl.comm.hangs.stacks import at_line, read_stacks
 
 NAMED = 20  # maximum number of lines in a report, and of ranges of ranks in a line
 SILENT = "does not answer: it has ended, is stopped, or computes without letting Python run"
+# Stored in flight records, where `mpidl why` looks for it
+ALL_ARRIVED = "all ranks are in this collective: messages are lost or very slow"
 DEADLOCK_REMEDY = (
     "make the same collective calls on all ranks, in the same order and with the same "
     "arguments; look for a branch or a loop length that depends on the rank"
@@ -140,7 +142,7 @@ def describe_timeout(
     elif missing or is_deadlock:
         lines = format_missing_ranks(missing)
     else:
-        lines = ["all ranks are in this collective: messages are lost or very slow"]
+        lines = [ALL_ARRIVED]
     arrived = {rank: state for rank, state in answers.items() if rank not in (missing or ())}
     if setup := _explain_setup_of(answers):
         remedy = f"what to do: {setup}"

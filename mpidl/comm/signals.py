@@ -21,7 +21,14 @@ from typing import Any, ClassVar
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
 # Each returns whether a loop of the program has been told to stop; see `has_stopped`.
 stop_checks: list[Callable[[], bool]] = []
-_held: list[int] = []  # the signals that `hold_warning` has caught, for the next run
+_is_holding = False  # whether `hold_warning` has been called
+# These access the handler of the process, but not the value of `signal.getsignal`.
+get_native_handler = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)(
+    ("PyOS_getsig", ctypes.pythonapi)
+)
+set_native_handler = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)(
+    ("PyOS_setsig", ctypes.pythonapi)
+)
 
 
 class StopRequest:
@@ -57,8 +64,7 @@ class StopRequest:
 
     def install_if_default(self) -> None:
         """Catch those of `SIGNALS` that still have their default handler."""
-        defaults = signal.SIG_DFL, _hold
-        self._install(*(number for number in SIGNALS if signal.getsignal(number) in defaults))
+        self._install(*(number for number in SIGNALS if signal.getsignal(number) is signal.SIG_DFL))
 
     def withdraw(self) -> None:
         """Do as `close`, but keep each handler that the program has installed in the meantime."""
@@ -79,14 +85,15 @@ class StopRequest:
             request.close()
 
     def _install(self, *numbers: signal.Signals) -> None:
+        was_warned = _take_held_warning()
         if threading.current_thread() is threading.main_thread():
             _watch_forks()
             _ignore_warning_at_exit()
             self._previous_handlers = {
                 number: signal.signal(number, self._handle) for number in numbers
             }
-        while _held:
-            self._handle(_held.pop(), None)
+        if was_warned:
+            self._handle(signal.SIGUSR1, None)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if number == signal.SIGTERM and not self._requested:
@@ -101,6 +108,8 @@ class StopRequest:
         """Restore the previous signal handlers."""
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
+            if number == signal.SIGUSR1 and _is_holding:
+                replace_default_warning()
         self._previous_handlers = {}
 
 
@@ -110,15 +119,44 @@ def has_stopped() -> bool:
 
 
 def hold_warning() -> None:
-    """Keep SIGUSR1 from killing this rank between runs, and with it the ranks that still save."""
-    is_main = threading.current_thread() is threading.main_thread()
-    if is_main and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
-        _ignore_warning_at_exit()
-        signal.signal(signal.SIGUSR1, _hold)
+    """Keep SIGUSR1 from killing this rank between runs, and with it the ranks that still save.
+
+    The signal then stops the next run or loop. `signal.getsignal` still returns SIG_DFL, because
+    programs and libraries such as Lightning install their handler only if they find the default.
+    """
+    global _is_holding
+    if not _is_holding:
+        _is_holding = True
+        _take_held_warning()  # under `mpidl launch`, the signal is ignored without having arrived
+    replace_default_warning()
 
 
-def _hold(number: int, frame: FrameType | None) -> None:
-    _held.append(number)
+def is_holding_warning() -> bool:
+    """Return whether SIGUSR1 is held for the next run or loop, as opposed to handled or fatal."""
+    return _is_holding and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
+
+
+def replace_default_warning() -> None:
+    """Hold or ignore SIGUSR1 if it has the default handler. Any thread may call this."""
+    if get_native_handler(signal.SIGUSR1) == signal.SIG_DFL:
+        handler = _find_holder() if _is_holding else signal.SIG_IGN
+        previous = set_native_handler(signal.SIGUSR1, handler)
+        if previous != signal.SIG_DFL:  # the program has just installed a handler
+            set_native_handler(signal.SIGUSR1, previous)
+
+
+@cache
+def _find_holder() -> int:
+    """Return the address of libc's `sigignore`. As a handler, it leaves SIG_IGN as its record."""
+    return ctypes.cast(ctypes.CDLL(None).sigignore, ctypes.c_void_p).value or 0
+
+
+def _take_held_warning() -> bool:
+    """Return whether SIGUSR1 has arrived while it was held, and hold the next one."""
+    has_arrived = is_holding_warning() and get_native_handler(signal.SIGUSR1) == signal.SIG_IGN
+    if has_arrived:
+        set_native_handler(signal.SIGUSR1, _find_holder())
+    return has_arrived
 
 
 @cache

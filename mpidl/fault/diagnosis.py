@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from mpidl.comm.missing_ranks import ALL_ARRIVED
 from mpidl.fault.flight import PATIENCE, Event, Flight, delay
 from mpidl.files.outages import HEADLINE
 
@@ -81,6 +82,8 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
             for other in named
         )
         return _blame("network" if all_arrived else "hung", named, flights, then)
+    if reporter := next((flight for flight in flights if flight.end == "watchdog"), None):
+        return _timed_out(reporter, flights)
     if not runs and (lost := _on_lost_nodes(flights)):
         return _blame("killed", lost, flights)
     raised = [flight for flight in flights if flight.end == "error"]
@@ -97,8 +100,7 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
     if killed := _killed(flights):
         return _blame("killed", killed, flights)
     newest = max(flight.seen for flight in flights)
-    # what ranks of other nodes have written comes later
-    late = LATE + 2 * delay(flights[0].ranks, len({flight.node for flight in flights}))
+    late = _allow_lateness(flights)
     if frozen := _frozen(flights, newest, late):
         return _blame("frozen", frozen, flights)
     if behind := _missing_from_collective(flights, newest, late):
@@ -108,6 +110,23 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
     if not any(flight.signals or flight.stack.calls for flight in flights):
         return _blame("killed", flights, flights)
     return _ended(last)
+
+
+def _timed_out(reporter: Flight, flights: Sequence[Flight]) -> Verdict:
+    """Return the diagnosis for a job that a watchdog has ended without naming a rank."""
+    then = reporter.ended
+    if ALL_ARRIVED in reporter.reason:
+        return _blame("network", flights, flights, then)
+    # The ranks were in a deadlock, or the watchdog could not query them.
+    late = _allow_lateness(flights)
+    if frozen := _frozen(flights, then, late):
+        return _blame("frozen", frozen, flights, then)
+    return _blame("hung", _missing_from_collective(flights, then, late) or flights, flights, then)
+
+
+def _allow_lateness(flights: Sequence[Flight]) -> float:
+    """Return `LATE` plus the seconds that the records of other nodes may take to arrive."""
+    return LATE + 2 * delay(flights[0].ranks, len({flight.node for flight in flights}))
 
 
 def _ended(last: Event) -> Verdict:
@@ -195,7 +214,7 @@ def _missing_from_collective(flights: Sequence[Flight], newest: float, late: flo
 def find_behind(flights: Sequence[Flight]) -> list[Flight]:
     """Return the ranks that hold up a running script; none if all are at the same point."""
     newest = max(flight.seen for flight in flights)
-    late = LATE + 2 * delay(flights[0].ranks, len({flight.node for flight in flights}))
+    late = _allow_lateness(flights)
     running = [flight for flight in flights if not flight.end]
     lowest = min((flight.last.step for flight in running), default=0)
     candidates = (
@@ -244,6 +263,8 @@ def _blame(
         "network": "ran and waited as the others did, but no message arrived: the network failed",
     }[what]
     others = [flight for flight in flights if flight not in blamed]
+    if what == "network" and not others:
+        did = "waited for messages that were lost or very slow"
     where = f"{PLACES[last.phase]}{_of_step(last.step)}"
     at = time.strftime("%H:%M:%S", time.localtime(last.time))
     sentence = f"{name(blamed)} {did} {where}, since {at}"

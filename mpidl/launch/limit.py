@@ -7,6 +7,7 @@ import sys
 import time
 from typing import Any
 
+from mpidl.comm.signals import is_holding_warning
 from mpidl.errors import STOPPED
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.ending import JobEnding
@@ -76,7 +77,8 @@ class TimeLimit:
         is_due = used_fraction > WAITING_FRACTION or has_new_checkpoint
         modules = sys.modules.get("torch.nn.modules.module")
         # A script with its own handler decides itself when to stop.
-        is_handled = self._is_halting or callable(signal.getsignal(signal.SIGUSR1))
+        has_handler = callable(signal.getsignal(signal.SIGUSR1)) or is_holding_warning()
+        is_handled = self._is_halting or has_handler
         if is_due and modules and self._observer.has_stepped and not is_handled:
             self._is_halting = True
             modules.register_module_forward_pre_hook(self._halt)

@@ -38,7 +38,9 @@ def text_of(value: Any) -> str:
         return getattr(value, "__qualname__", "...")
     if isinstance(value, Path) and value.absolute() == Path(sys.prefix):
         return "the environment in use"
-    if type(value).__module__.startswith("mpidl") and not isinstance(value, int | float):
+    if type(value).__module__.startswith("mpidl"):
+        if isinstance(value, int | float):  # NumPy gives a subclass another dtype than a number
+            return f"{type(value).__name__}({value + 0})"
         return f"{type(value).__name__}(...)"  # a section, which may get more settings
     return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
 

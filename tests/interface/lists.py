@@ -12,6 +12,7 @@ from tests.interface.history import PRESENT, read_lists, write_lists
 FOLDER = Path(__file__).parent / "lists"
 LEFT_OUT = FOLDER / "left_out.txt"
 NAMES = tuple(read_lists())
+FIRST_EXACT = "0.13.0"
 
 
 @cache
@@ -67,4 +68,7 @@ def all_losses(name: str) -> tuple[str, ...]:
 def losses(name: str) -> list[str]:
     """What the working tree has lost of a stored list."""
     known = tuple(left_out())
-    return [line for line in all_losses(name) if not line.startswith(known)]
+    # The beginning of a line also matches later losses, so recent lists need the whole line.
+    beginnings = known if NAMES.index(name) < NAMES.index(FIRST_EXACT) else ()
+    lost = (line for line in all_losses(name) if line not in known)
+    return [line for line in lost if not line.startswith(beginnings)]

@@ -71,6 +71,11 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
     ("serving/endpoints/http.py", '("load" | "unload") as', '("load") as'): "/unload: gone",
     ("torch/__init__.py", "__all__ = [", "del allreduce\n__all__ = ["): "torch:allreduce: gone",
     ("storage/operation.py", "def load_signer", "def signer"): "Operation: .*'load_signer'",
+    (  # an equal value of another type
+        "nn/runtime.py",
+        '_DEFAULT_WEIGHT = float("1")',
+        '_DEFAULT_WEIGHT = type("Marker", (float,), {})(1)',
+    ): "Runtime: 'sample_weight' is Marker",
     ("errors.py", "STOPPED = 75", "STOPPED = 74"): "exit STOPPED",
     ("environment.py", 'GUARD",\n    "auto"', 'GUARD",\n    "on"'): "env MPIDL_GUARD: is 'on'",
 }

@@ -1,6 +1,5 @@
 """Programs of 0.12.0 whose results a later feature could change as a side effect."""
 
-import signal
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -9,7 +8,6 @@ import pytest
 
 import mpidl
 from mpidl.cli.main import main
-from mpidl.comm.signals import StopRequest, hold_warning
 from mpidl.data import ShardWriter
 from mpidl.errors import DataError
 
@@ -139,23 +137,6 @@ def test_xarray_opens_predictions_for_missing_dates_and_latin_names():
     result = xarray.load_dataset("p.nc")
     np.testing.assert_array_equal(result["launch"], dates)
     assert result["site"][0] == "S\\xe8te"
-
-
-@pytest.mark.parametrize("is_early", [False, True])
-def test_a_loop_gets_its_signal_after_a_run_on_some_ranks(is_early):
-    previous = signal.signal(signal.SIGUSR1, signal.SIG_DFL)
-    request = StopRequest()
-    try:
-        hold_warning()
-        if is_early:
-            signal.raise_signal(signal.SIGUSR1)
-        request.install_if_default()
-        if not is_early:
-            signal.raise_signal(signal.SIGUSR1)
-        assert request.stop_requested
-    finally:
-        request.close()
-        signal.signal(signal.SIGUSR1, previous)
 
 
 def test_the_whole_module_keeps_the_layout_of_its_state_dict():

@@ -7,18 +7,15 @@ for an append, because that number must agree with the shards.
 
 from __future__ import annotations
 
-import re
 from hashlib import sha256
 from pathlib import Path
 
 from mpidl.errors import DataError
 from mpidl.files import read_limited
+from mpidl.files.checksum_file import CHECKSUM, CONTENT, MAX_BYTES, is_plain_checksum, read_head
 from mpidl.log import logger
 from mpidl.storage import MAGIC
 
-CHECKSUM = "manifest.sha256"
-MAX_BYTES = 256
-_CONTENT = re.compile(rb"([0-9a-f]{64}) [ *]manifest\.json\s*(?:# (\d+) samples\s*)?")
 _reported: set[tuple[str, str]] = set()  # a command opens its dataset many times
 
 
@@ -30,11 +27,12 @@ def encode_checksum(name: str, content: bytes, samples: int) -> bytes:
 def has_foreign_checksum(folder: Path) -> bool:
     """Return whether the checksum's file exists with other content, such as a user's own list."""
     try:
-        with (folder / CHECKSUM).open("rb") as file:
-            head = file.read(MAX_BYTES)
+        head = read_head(folder / CHECKSUM)
     except FileNotFoundError:
         return False
-    return bool(head) and not (head.startswith(MAGIC) or _CONTENT.fullmatch(head))
+    except IsADirectoryError:
+        return True
+    return bool(head) and not (head.startswith(MAGIC) or is_plain_checksum(head))
 
 
 def report_changed(path: Path, stored: bytes, samples: int, place: str = "") -> bool:
@@ -47,7 +45,7 @@ def report_changed(path: Path, stored: bytes, samples: int, place: str = "") -> 
     if stored.startswith(MAGIC):  # decryption has authenticated it
         return False
     try:
-        expected = _CONTENT.fullmatch(read_limited(path.with_name(CHECKSUM), MAX_BYTES))
+        expected = CONTENT.fullmatch(read_limited(path.with_name(CHECKSUM), MAX_BYTES))
         if expected is None or (expected[2] and int(expected[2]) != samples):
             return False
         digest = sha256(stored).hexdigest()

@@ -22,12 +22,13 @@ import numpy as np
 
 from mpidl.data.schema.grids_file import GRIDS
 from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, NAME, Manifest, load_manifest
-from mpidl.data.schema.manifest_checksum import CHECKSUM, report_changed
+from mpidl.data.schema.manifest_checksum import report_changed
 from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
 from mpidl.data.storage.signed import open_manifest
 from mpidl.data.storage.staged_copy import STATE, CopiedFile, CopyDescription, NodeCopy, copied_name
 from mpidl.errors import DataError, MpidlError, UnreadableError, os_remedy
 from mpidl.files import is_own, node_folder, remove_tree, reserve, write_file
+from mpidl.files.checksum_file import CHECKSUM
 from mpidl.storage import SIGNATURE
 
 
@@ -306,7 +307,8 @@ class Store:
         try:
             NodeCopy.create(partial, CopyDescription(original.place, _boot(), original.files))
             for name, content in original.small.items():
-                write_file(partial / name, content)
+                if name != CHECKSUM:  # a changed manifest is reported for the original
+                    write_file(partial / name, content)
             for file in original.files:
                 reserve(partial / file.name, file.size)
                 os.truncate(partial / file.name, file.size)

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import time
 
+from mpidl.comm.signals import replace_default_warning, set_native_handler
 from mpidl.fault.recorder import Recorder
 from mpidl.launch.supervisor.notes import JobNotes
 
 ANSWER_SECONDS = 6.0  # in which the supervisor confirms that a SIGTERM announces a preemption
-# These change the handler of the process, but not the value of `signal.getsignal`.
-_get_handler = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
-_set_handler = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)(
-    ("PyOS_setsig", ctypes.pythonapi)
-)
 
 
 def ignore_warning() -> None:
@@ -25,16 +20,8 @@ def ignore_warning() -> None:
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     signal.signal(signal.SIGUSR1, signal.SIG_DFL)
-    keep_ignoring_warning()
+    replace_default_warning()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
-
-
-def keep_ignoring_warning() -> None:
-    """Ignore SIGUSR1 again if the script has restored the default. Any thread may call this."""
-    if _get_handler(signal.SIGUSR1) == signal.SIG_DFL:
-        previous = _set_handler(signal.SIGUSR1, signal.SIG_IGN)
-        if previous != signal.SIG_DFL:  # the script has just installed a handler
-            _set_handler(signal.SIGUSR1, previous)
 
 
 class PreemptionWatch:
@@ -62,7 +49,7 @@ class PreemptionWatch:
         elif is_deferred and not self._is_confirmed:
             self._is_confirmed = self._notes.read("limit") is not None
             if self._is_confirmed and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-                _set_handler(signal.SIGTERM, signal.SIG_DFL)  # the next one ends the job
+                set_native_handler(signal.SIGTERM, signal.SIG_DFL)  # the next one ends the job
             elif not self._is_confirmed and time.monotonic() > self._received + ANSWER_SECONDS:
-                _set_handler(signal.SIGTERM, signal.SIG_DFL)
+                set_native_handler(signal.SIGTERM, signal.SIG_DFL)
                 os.kill(os.getpid(), signal.SIGTERM)

@@ -18,6 +18,7 @@ from msgspec import Meta
 from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, SecurityError
 from mpidl.files import reading
+from mpidl.files.checksum_file import CHECKSUM, MANIFEST, is_plain_checksum, read_head
 from mpidl.files.decoding import decode_json
 from mpidl.security.signing.envelope import AGAIN, invalid_signature
 
@@ -139,9 +140,11 @@ def compare(path: Path, signed: Statement) -> None:
         resource.name: resource.digest for resource in measure(path, signed.predicate.serialization)
     }
     then = signed.digests
-    if now == then:
+    differing = {name for name in {*now, *then} if now.get(name) != then.get(name)}
+    differing = {name for name in differing if not _is_optional_checksum(path, name, now, then)}
+    if not differing:
         return
-    name = min(name for name in {*now, *then} if now.get(name) != then.get(name))
+    name = min(differing)
     words = "has changed since it was signed"
     if name not in now:
         words = "was signed, and is missing now"
@@ -149,6 +152,22 @@ def compare(path: Path, signed: Statement) -> None:
         words = "was added after the folder was signed"
     shown = path if name == "." else path / name
     raise SecurityError(words, file=shown, remedy=AGAIN)
+
+
+def _is_optional_checksum(
+    folder: Path, name: str, present: Mapping[str, str], signed: Mapping[str, str]
+) -> bool:
+    """Return whether a file is the checksum of a signed manifest, and is missing or left over.
+
+    The signature covers the manifest itself, so nothing is trusted through its checksum file.
+    """
+    file = PurePosixPath(name)
+    if file.name != CHECKSUM or str(file.with_name(MANIFEST)) not in signed:
+        return False
+    if name in signed:
+        return name not in present
+    with reading(folder / name):
+        return is_plain_checksum(read_head(folder / name))
 
 
 def measure(path: Path, how: Serialization) -> tuple[Resource, ...]:

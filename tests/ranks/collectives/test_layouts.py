@@ -13,6 +13,12 @@ from tests.support.raising import raises
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
 
 
+def sum_ones(comm):
+    x = np.ones(2)
+    collectives.all_reduce(x, comm=comm)
+    return x.tolist()
+
+
 def test_two_ranks_communicate_without_the_third_after_init(context):
     comm = MPI.COMM_WORLD.Dup()
     job = mpidl.init(comm)
@@ -48,12 +54,45 @@ def test_a_new_group_describes_its_memory_and_can_be_freed(context, is_used):
     comm.Free()
 
 
-def test_the_first_collective_keeps_an_assigned_tuning_table(context):
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"fast": None},
+        {"fast": None, "shares": False},
+        {"fast": None, "shares": False, "shared": None},
+        {"mixed": True, "guard": "on"},
+    ],
+    ids=" ".join,
+)
+def test_the_first_collective_keeps_assigned_attributes(context, values):
     comm = context.select(0).comm
     group = collectives.get_group(comm)
-    group.tuning_table = table = {"another machine": [(0, "ring")]}
+    values = values | {"tuning_table": {f"machine {context.rank}": [(0, "ring")]}}
+    for name, value in values.items():
+        setattr(group, name, value)
+    for _ in range(2):
+        assert sum_ones(comm) == [3, 3]
+        assert {name: getattr(group, name) for name in values} == values
+    comm.Free()
+
+
+def test_an_attribute_that_one_rank_assigns_is_reset(context):
+    comm = context.select(0).comm
+    group = collectives.get_group(comm)
+    if context.rank == 1:
+        group.fast, group.shares = None, False
+    assert sum_ones(comm) == [3, 3]
+    assert group.shares and group.fast is not None
+    comm.Free()
+
+
+def test_an_attribute_can_be_put_back_after_the_first_collective(context):
+    comm = context.select(0).comm
+    group = collectives.get_group(comm)
+    fast, group.fast = group.fast, None
     collectives.all_reduce(np.ones(2), comm=comm)
-    assert group.tuning_table == table
+    group.fast = fast
+    assert sum_ones(comm) == [3, 3]
     comm.Free()
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from mpidl.comm.missing_ranks import ALL_ARRIVED
 from mpidl.fault.diagnosis import Verdict, diagnose, state
 from mpidl.fault.flight import Collective, Event, Flight
 
@@ -85,6 +86,22 @@ def test_ranks_that_wait_for_each_other_have_no_network() -> None:
     reporter = waiting(0, end="watchdog", ended=NOW, causes=(1,), reason="...")
     found = verdict([reporter, waiting(1)])
     assert (found.what, found.ranks, found.nodes) == ("network", (1,), ("node1",))
+
+
+@pytest.mark.parametrize(
+    ("reason", "other", "what", "ranks"),
+    [
+        (ALL_ARRIVED, waiting(1), "network", (0, 1)),
+        (ALL_ARRIVED, waiting(1, signals=TERM), "network", (0, 1)),
+        ("this is a deadlock", waiting(1, signals=TERM), "hung", (0, 1)),
+        ("the other ranks cannot be asked", rank(1, "read"), "hung", (1,)),
+        ("the other ranks cannot be asked", waiting(1, alive=NOW - 30), "frozen", (1,)),
+    ],
+    ids=["aborted", "terminated", "deadlock", "absent", "frozen"],
+)
+def test_a_timeout_without_names_is_not_blamed_on_the_scheduler(reason, other, what, ranks):
+    found = verdict([waiting(0, end="watchdog", ended=NOW, reason=reason), other])
+    assert (found.what, found.ranks) == (what, ranks)
 
 
 def test_a_message_of_a_rank_that_has_gone_on_was_lost() -> None:

@@ -48,6 +48,20 @@ def test_a_layer_gets_the_divisor_or_warns(has_comm, divisors, stated, expected,
     assert capsys.readouterr().err.count("penalty1") == (expected == 1)
 
 
+def test_an_unstated_weight_keeps_the_dtype_and_can_be_saved_and_restored(context):
+    ops = create_ops("numpy")
+    model = nn.Model([Penalty()], (1,), ops, input_gradient=True, comm=context)
+    for _ in range(3):  # only the first pass warns
+        y, backward = model.forward(np.zeros((1, 1), np.float32), train=True)
+        assert backward(np.zeros_like(y)).dtype == np.float32
+    weight = model.runtime.sample_weight
+    assert type(weight) is float
+    model.runtime.sample_weight = weight
+    y, backward = model.forward(np.zeros((1, 1), np.float32), train=True)
+    nn.MSELoss(ops)(y, y, 8)
+    assert backward(np.zeros_like(y)).item() == 1 / 8
+
+
 def test_the_generator_draws_all_layers():
     models = [draw_model(seed, create_ops("numpy"))[0] for seed in range(len(BLOCKS))]
     drawn = {type(layer) for model in models for layer in model.walk()}

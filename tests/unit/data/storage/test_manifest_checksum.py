@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -11,7 +12,8 @@ from mpidl.cli.main import main
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.errors import DataError
+from mpidl.errors import DataError, SecurityError
+from mpidl.security.signing import statement
 from tests.support.security.keys import keys as keys
 from tests.unit.security.certified import new_ec, write_key
 
@@ -112,6 +114,56 @@ def test_a_users_own_file_of_that_name_is_left_alone(folder, capfd):
     read(write(folder, append=True))
     assert (folder / "manifest.sha256").read_text() == content
     assert CHANGED not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("option", ["overwrite", "append"])
+def test_a_leftover_checksum_does_not_block_the_folder(folder, capfd, option):
+    for path in [*folder.glob("*.h5"), *folder.glob("*.json")]:
+        path.unlink()
+    assert len(read(write(folder, **{option: True}))["x"]) == len(X)
+    assert CHANGED not in capfd.readouterr().err
+
+
+OTHER_CHECKSUM = f"{'0' * 64}  manifest.json\n# 7 samples\n"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "rejected"),
+    [
+        ({}, {"set/manifest.sha256": None}, ""),
+        ({"set/manifest.sha256": None}, {"set/manifest.sha256": OTHER_CHECKSUM}, ""),
+        ({}, {"set/manifest.sha256": OTHER_CHECKSUM}, "has changed"),
+        ({}, {"set/manifest.sha256": None, "set/manifest.json": None}, "missing"),
+        ({}, {"set/manifest.sha256": None, "set/shard-00000.h5": None}, "missing"),
+        ({"set/manifest.sha256": None}, {"set/manifest.sha256": "a text"}, "added"),
+        (
+            {"set/manifest.sha256": None},
+            {"set/manifest.sha256": OTHER_CHECKSUM + " " * 300 + "a text"},
+            "added",
+        ),
+        ({"manifest.sha256": OTHER_CHECKSUM}, {"manifest.sha256": None}, "missing"),
+        ({}, {"manifest.sha256": OTHER_CHECKSUM}, "added"),
+    ],
+    ids=[
+        *("omitted", "left over", "changed", "without manifest", "without shard"),
+        *("foreign", "padded", "omitted elsewhere", "added elsewhere"),
+    ],
+)
+def test_only_the_checksum_of_a_signed_manifest_is_optional(folder, before, after, rejected):
+    root = folder.parent
+
+    def change(files):
+        for name, content in files.items():
+            if content is None:
+                (root / name).unlink()
+            else:
+                (root / name).write_text(content)
+
+    change(before)
+    signed = statement.parse(statement.describe(root, signature=root / "model.sig"), "test")
+    change(after)
+    with pytest.raises(SecurityError, match=rejected) if rejected else nullcontext():
+        statement.compare(root, signed)
 
 
 def test_a_replaced_array_gives_its_new_values(folder, capfd):
