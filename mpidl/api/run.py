@@ -103,10 +103,10 @@ class Run:
 
     @property
     def metrics(self) -> dict[str, list[float | None]]:
-        """Return the loss and metrics of each epoch as {name: values}, as for a DataFrame.
+        """Return the loss and metrics by epoch as {name: values}, as for a DataFrame.
 
-        They are measured on the validation set or, without one, on each epoch's last training
-        batch.
+        There is a row for each evaluation of the validation set (`train.validate_epochs`) or,
+        without one, for each epoch's last logged training batch.
         """
         rows = [record for record in self._records if record["kind"] == "evaluation"]
         if not rows:

@@ -194,6 +194,7 @@ class Trials:
             "fault": {},
             "train.trace": None,
             "train.validate_every": 0,
+            "train.validate_epochs": 0,
             "backend.tf32": False,
             "backend.cudnn_benchmark": False,
             "backend.deterministic": config.backend.deterministic or "warn",

@@ -45,8 +45,9 @@ class DataConfig(Section, frozen=True):
             "sqrt" in proportion to the square root of their size, "none" disables it. With
             data.weights, each dataset is balanced separately.
         epoch_samples: Number of samples per epoch. Default: the size of the training set.
-        validation: Validation set, evaluated after each epoch. Selects `best.h5` (the lower loss
-            breaks a tie) and drives early stopping and the plateau schedule.
+        validation: Validation set, evaluated after each epoch (train.validate_epochs). Selects
+            `best.h5` (the lower loss breaks a tie) and drives early stopping and the plateau
+            schedule.
         test: Test dataset, evaluated once, after training, on the best checkpoint, unless it is
             the validation dataset. If data.validation is not set, data.test takes its role.
         feature: Input field, or a list of fields to concatenate along the channel axis. Optional if

@@ -5,15 +5,19 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 
 from mpidl.compat.differences import ROUNDED_MICRO_BATCHES
-from mpidl.config.defaults import recommend_defaults
+from mpidl.config.defaults import has_default, recommend_defaults
 from mpidl.config.load import Config
 from mpidl.config.sections import TrainConfig
 from mpidl.config.sync import count_warmup_steps, needs_no_recipe
 from mpidl.step import passes_per_rank
 
 MEASURED_HEADROOM = 2  # with gradient accumulation, a fast rank gets at most twice an even share
+MAX_VALIDATIONS = 100  # in a run of short epochs
+SHORT_EPOCH = 1000  # steps; longer epochs always end with a validation and a checkpoint
+EPOCH_HOOK = "a callback's on_epoch_end"  # needs every epoch, whatever the settings are
 
 
 def rounds_micro_batches(train: TrainConfig) -> bool:
@@ -32,11 +36,13 @@ class RunPlan:
     Attributes:
         epoch_steps: Number of steps per epoch.
         replicas: Number of data-parallel ranks, including parameter servers but not spares.
+        counting_code: The user's code that may count epochs, validations or checkpoints, if any.
     """
 
     config: Config
     epoch_steps: int
     replicas: int = 1
+    counting_code: str = ""
 
     @classmethod
     def for_samples(cls, config: Config, samples: int, replicas: int = 1) -> RunPlan:
@@ -87,23 +93,55 @@ class RunPlan:
         return [int(epoch * self.epoch_steps) for epoch in epochs]
 
     # --- validations and checkpoints ---
-    def next_validation(self, step: int) -> int:
+    @property
+    def _counter(self) -> str:
+        """The setting or the code whose result depends on the number of validations, if any."""
+        if self.config.train.patience:
+            return "train.patience"
+        if self.config.optim.schedule == "plateau":
+            return "the plateau schedule"
+        return self.counting_code
+
+    @property
+    def _sparse_epochs(self) -> int:
+        """The epochs between two validations that `defaults` selects if nothing counts them."""
+        if self.epoch_steps >= SHORT_EPOCH or not has_default(self.config.defaults, "short_epochs"):
+            return 1
+        return -(-self.epochs // MAX_VALIDATIONS)
+
+    @cached_property
+    def validation_steps(self) -> int:
+        """The steps between the epoch ends at which the run validates and saves."""
+        if self.counting_code == EPOCH_HOOK:
+            return self.epoch_steps
+        automatic = 1 if self._counter else self._sparse_epochs
+        return self.epoch_steps * (self.config.train.validate_epochs or automatic)
+
+    def next_pause(self, step: int) -> int:
         """Return the first step after `step` that ends an epoch or a `validate_every` interval."""
         return self.config.train.next_validation(step, self.epoch_steps)
 
     def validates_at(self, step: int) -> bool:
-        return self.config.train.validates_at(step, self.epoch_steps)
+        """Return whether a validation, and a checkpoint with it, is scheduled after `step`."""
+        if step == self.total_steps and step % self.epoch_steps == 0:
+            return True
+        return self.config.train.validates_at(step, self.validation_steps)
 
     def count_validations(self, step: int) -> int:
         """Return the number of scheduled validations up to and including `step`."""
-        every = self.config.train.validate_every or self.epoch_steps
-        return step // self.epoch_steps + step // every - step // math.lcm(every, self.epoch_steps)
+        interval = self.validation_steps
+        every = self.config.train.validate_every or interval
+        return step // interval + step // every - step // math.lcm(every, interval)
 
     @property
     def checkpoint_intervals(self) -> list[int]:
         """A checkpoint is written after each multiple of these numbers of steps."""
         config = self.config
-        intervals = {self.epoch_steps, config.train.validate_every, config.checkpoint.every_steps}
+        saving = config.checkpoint
+        intervals = {self.validation_steps, config.train.validate_every, saving.every_steps}
+        kept = math.lcm(saving.keep_every, self.epoch_steps)
+        if kept % self.validation_steps:
+            intervals.add(kept)
         return sorted(intervals - {0})
 
     # --- the split of a batch ---
@@ -166,7 +204,7 @@ class RunPlan:
         if config.checkpoint.every_minutes:
             saves += f" and {config.checkpoint.every_minutes:g} minute(s)"
         if config.data.held_out:
-            intervals = sorted({self.epoch_steps, config.train.validate_every} - {0})
+            intervals = sorted({self.validation_steps, config.train.validate_every} - {0})
             saves = f"evaluations {_every(intervals)}, {saves}"
         return f"plan: {length}; {rate}\n      {batch}\n      {saves}, and at the end"
 
@@ -195,6 +233,7 @@ class RunPlan:
         for name, steps in limits.items():
             if steps > self.last_step:
                 yield f"{name} = {steps} has no effect: {end}"
+        yield from self._explain_validations()
         if config.train.max_steps > self.total_steps:
             yield f"train.max_steps is never reached: {end}; train.steps sets the length of a run"
         if has_schedule:
@@ -211,6 +250,19 @@ class RunPlan:
             yield (
                 f"checkpoint.keep_every = {kept} has no effect: no checkpoint is planned at a "
                 f"multiple of it before {end}; set checkpoint.every_steps"
+            )
+
+    def _explain_validations(self) -> Iterator[str]:
+        """Yield a note if a run validates and saves after more epochs than its settings suggest."""
+        given = self.config.train.validate_epochs
+        if self.counting_code == EPOCH_HOOK:
+            if given > 1:
+                yield f"train.validate_epochs has no effect: {EPOCH_HOOK} needs every epoch"
+        elif self._counter and not given and self._sparse_epochs > 1:
+            yield (
+                f"each of the {self.epochs:,} short epochs ends with a checkpoint, because "
+                f"{self._counter} may count them; train.validate_epochs = {self._sparse_epochs} "
+                "is faster"
             )
 
     def _find_unused_recipe(self, end: str, *, has_schedule: bool) -> Iterator[str]:

@@ -69,6 +69,7 @@ SETTINGS = {
     "accumulate_grad_batches accumulation_steps grad_accum micro_batch_size",
     "train.precision": "amp use_amp autocast mixed_precision fp16 bf16 dtype torch_dtype",
     "train.patience": "early_stopping early_stopping_patience",
+    "train.validate_epochs": "check_val_every_n_epoch validation_freq every_n_epochs",
     "train.validate_every": "eval_steps eval_every eval_interval val_check_interval",
     "train.seed": "seed random_seed random_state manual_seed",
     "train.output": "output_dir out_dir default_root_dir log_dir save_dir checkpoint_dir dirpath",

@@ -2,8 +2,11 @@
 
 * It evaluates after each epoch, every `train.validate_every` steps, and after its last step. A
   model that starts as a linear fit is also evaluated before its first step.
+* With `train.validate_epochs`, only some epochs end with an evaluation. `defaults = "0.14"` selects
+  at most 100 of many short epochs, unless a setting or the user's code may count them.
 * It saves after each of these evaluations, even without a validation set, and when it is stopped.
 * In between, it saves every `checkpoint.every_steps` steps and `checkpoint.every_minutes` minutes.
+* It saves at each epoch's end whose step is a multiple of `checkpoint.keep_every`.
 * It also saves before its first evaluation, which may run out of memory, and after a failed read.
 
 For example, 2 epochs of 100 steps with `every_steps = 80` evaluate at steps 100 and 200, and save
@@ -18,8 +21,10 @@ from typing import TYPE_CHECKING, Protocol
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.config.plan import RunPlan
+from mpidl.config.plan import EPOCH_HOOK, RunPlan
+from mpidl.nn.torch.lightning.classes import defines
 from mpidl.optim import RunState
+from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.defaults import NoCallbacks
 from mpidl.train.observers.events import Observer
@@ -52,6 +57,27 @@ class RunComponents(Protocol):
         """Provide the run state, and undo any averaging of the replicas afterward."""
 
 
+def find_counting_code(parts: Parts, hooks: frozenset[str]) -> str:
+    """Return the user's code that may count epochs, evaluations or checkpoints; "" if none.
+
+    Args:
+        hooks: The hooks that the run's callbacks define.
+    """
+    if "on_epoch_end" in hooks:
+        return EPOCH_HOOK
+    if "on_checkpoint" in hooks:
+        return "a callback's on_checkpoint"
+    if parts.evaluator is None:
+        return ""
+    if "on_validation_end" in hooks:
+        return "a callback's on_validation_end"
+    if not parts.has_schedule:
+        return "a scheduler of configure_optimizers"
+    if parts.task.spec.task == CUSTOM and defines(parts.model.layers[0].module, "validation_step"):
+        return "the module's validation_step"
+    return ""
+
+
 class Timetable:
     """Determines what is due at the current step of a run."""
 
@@ -76,8 +102,8 @@ class Timetable:
 
     @property
     def next_pause(self) -> int:
-        """The next step after which the run evaluates and saves."""
-        return min(self.plan.next_validation(self._run.position.step), self.last_step)
+        """The next step after which the ranks synchronize, and may evaluate and save."""
+        return min(self.plan.next_pause(self._run.position.step), self.last_step)
 
     @property
     def has_steps_left(self) -> bool:
@@ -91,8 +117,13 @@ class Timetable:
 
     @property
     def is_scheduled(self) -> bool:
-        """Whether the current step ends an epoch or a `train.validate_every` interval."""
+        """Whether the plan has an evaluation, and a checkpoint with it, after the current step."""
         return self.plan.validates_at(self._run.position.step)
+
+    @property
+    def is_plain_epoch_end(self) -> bool:
+        """Whether an epoch ends at this step, and training continues without an evaluation."""
+        return not (self.is_mid_epoch or self.is_scheduled) and self.has_steps_left
 
     @property
     def needs_initial_evaluation(self) -> bool:
@@ -132,8 +163,11 @@ class Timetable:
         Args:
             is_time: The ranks have agreed that the clock calls for a checkpoint.
         """
-        every = self._run.config.checkpoint.every_steps
-        is_due = is_time or (every > 0 and self._run.position.step % every == 0)
+        settings, step = self._run.config.checkpoint, self._run.position.step
+        intervals = [settings.every_steps]
+        if not self.is_mid_epoch:
+            intervals.append(settings.keep_every)
+        is_due = is_time or any(every > 0 and step % every == 0 for every in intervals)
         return is_due and not self.is_scheduled
 
     def is_warming(self, step: int) -> bool:

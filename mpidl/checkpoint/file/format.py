@@ -307,7 +307,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
-    VERSION: VersionFeatures("0.14"),
+    VERSION: VersionFeatures("0.14", ("train.validate_epochs",)),
     LOG_VERSION: VersionFeatures(
         "0.13",
         ("data.log", "task.prediction"),

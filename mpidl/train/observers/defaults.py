@@ -86,7 +86,7 @@ class ResumeHint(Observer):
             return
         kept = f"{self._output} has the state of step {self._saved}; resume from there with"
         if not self._saved:
-            kept = f"{self._output} has no state yet, as no epoch has ended; start again with"
+            kept = f"{self._output} has no checkpoint yet; start again with"
         text = (
             f"\nmpidl: mpirun ends this run, maybe before it can save its last steps.\n"
             f"  {kept}\n    {self._command}\n"

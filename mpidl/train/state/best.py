@@ -38,14 +38,10 @@ class BestCheckpoint:
         self._parts = parts
         self._has_lost_best = False
 
-    def is_beaten(self, at: Position, steps: int) -> bool:
-        """Return whether a checkpoint at this position replaces best.h5. Collective.
-
-        Args:
-            steps: Number of steps per epoch.
-        """
+    def is_beaten(self, at: Position) -> bool:
+        """Return whether a checkpoint at this position replaces best.h5. Collective."""
         last = at.last
-        if last is None or not self._is_eligible(at, steps):
+        if last is None or not self._is_eligible(at):
             return False
         if last.score == at.best_score:
             return self.context.on_root(partial(self._wins_tie, last.loss), "reading best.h5", bool)
@@ -57,7 +53,7 @@ class BestCheckpoint:
         if last is None or saved is None or last.score != at.best_score or at.evaluated != at.step:
             return
         if ckpt.read_best_score(self.files.folder) != at.best_score or (
-            self._is_eligible(at, self._parts.steps) and self._wins_tie(last.loss)
+            self._is_eligible(at) and self._wins_tie(last.loss)
         ):
             ckpt.link_best(saved)
 
@@ -84,10 +80,9 @@ class BestCheckpoint:
 
         self.context.on_root(link, "selecting best.h5")
 
-    def _is_eligible(self, at: Position, steps: int) -> bool:
+    def _is_eligible(self, at: Position) -> bool:
         """Check whether a checkpoint at this position may become best.h5."""
-        is_scheduled = self._train.validates_at(at.step, steps)
-        return at.evaluated == at.step and not at.warming and is_scheduled
+        return at.evaluated == at.step and not at.warming and self._parts.plan.validates_at(at.step)
 
     def _wins_tie(self, loss: float) -> bool:
         """Return whether a checkpoint with the same score as best.h5 wins by a lower loss.

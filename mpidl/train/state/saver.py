@@ -414,7 +414,7 @@ class Saver:
         step, last = position.step, position.last
         self.check_best(position)
         self._restore_frozen()
-        best = self._best.is_beaten(position, steps)
+        best = self._best.is_beaten(position)
         saved_position = position
         if best and last is not None:
             saved_position = replace(position, best_score=last.score)

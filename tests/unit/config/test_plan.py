@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.config import build_config
-from mpidl.config.plan import RunPlan
+from mpidl.config.plan import EPOCH_HOOK, RunPlan
 from mpidl.data import LaneSampler
 from mpidl.errors import ConfigError
 from mpidl.sync.conflicts import CONFLICTS, FEATURES
@@ -70,6 +70,39 @@ def test_a_setting_that_cannot_apply_gets_a_note(section, key, used, unused, mor
     assert not find_notes(used)
     (note,) = find_notes(unused)
     assert f"{section}.{key}" in note
+
+
+@pytest.mark.parametrize(
+    ("defaults", "epoch", "train", "code", "interval", "note"),
+    [
+        ("0.14", 4, {"epochs": 5000}, "", 200, ""),
+        ("0.14", 4, {"steps": 401, "max_steps": 0}, "", 8, ""),
+        ("0.14", 4, {"epochs": 100}, "", 4, ""),
+        ("0.14", 999, {"epochs": 101}, "", 1998, ""),
+        ("0.14", 1000, {"epochs": 500}, "", 1000, ""),
+        ("0.13", 4, {"epochs": 5000}, "", 4, ""),
+        ("0.13", 4, {"epochs": 5000, "validate_epochs": 7}, "", 28, ""),
+        ("0.14", 4, {"epochs": 5000, "validate_epochs": 1}, "", 4, ""),
+        ("0.14", 4, {"epochs": 5000, "patience": 9}, "", 4, "train.validate_epochs = 50"),
+        ("0.14", 4, {"epochs": 5000, "patience": 9, "validate_epochs": 7}, "", 28, ""),
+        ("0.14", 4, {"epochs": 5000}, "a hook", 4, "a hook may count"),
+        ("0.14", 4, {"epochs": 5000, "validate_epochs": 7}, "a hook", 28, ""),
+        ("0.14", 4, {"epochs": 5000, "validate_epochs": 7}, EPOCH_HOOK, 4, "no effect"),
+    ],
+)
+def test_the_interval_of_validations(defaults, epoch, train, code, interval, note):
+    plan = RunPlan(configure(defaults=defaults, train=train), epoch, counting_code=code)
+    assert [step for step in range(1, 2 * interval + 1) if plan.validates_at(step)] == [
+        interval,
+        2 * interval,
+    ]
+    assert f"evaluations every {interval:,} step(s)" in plan.describe()
+    assert [note in text for text in plan.find_unused()] == [True] * bool(note)
+
+
+def test_the_plateau_schedule_keeps_every_validation():
+    config = configure(defaults="0.14", train={"epochs": 5000}, optim={"schedule": "plateau"})
+    assert RunPlan(config, 4).validation_steps == 4
 
 
 def test_the_table_has_each_feature_and_no_pair_twice():

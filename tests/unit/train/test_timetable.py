@@ -159,10 +159,15 @@ class Rules:
         self.total = self.train.steps or 3 * self.epoch
         self.hook_stops = rng.choice([0, 0, self.total - 1, self.total - 2])
         self.scores = [((n // 5 + rng.randrange(2)) / 8, rng.randrange(3)) for n in range(16)]
+        self.counts_epochs = seed < 15  # with `on_epoch_end`, which keeps every evaluation
+        self.train.validate_epochs = rng.choice([2, 2, 4])
         self.files = {}  # by step: the latest evaluation, and those that count for the best
 
     def is_scheduled(self, step):
-        return step % self.epoch == 0 or step % (self.train.validate_every or self.epoch) == 0
+        epochs = 1 if self.counts_epochs or step == self.total else self.train.validate_epochs
+        return (
+            step % (self.epoch * epochs) == 0 or step % (self.train.validate_every or math.inf) == 0
+        )
 
     def find_best(self, steps):
         """Return the first step with the highest accuracy. A validation loss breaks ties."""
@@ -201,7 +206,7 @@ class Rules:
             job.evaluations.append((step, math.ceil(step / self.epoch), is_within))
             self.evaluated = step
             self.counted += (step,) * (self.is_scheduled(step) and step > self.warmup)
-        elif not self.splits and step % self.epoch == 0:
+        elif not self.splits and step % self.epoch == 0 and self.counts_epochs:
             self.evaluated = step  # the hook at the end of an epoch
         self._save(job)
         return True
@@ -224,7 +229,10 @@ class Rules:
                 break
             is_due = job.step % (self.checkpoint.every_steps or math.inf) == 0
             is_due |= 0 < self.checkpoint.every_minutes < minutes
-            if is_due and not self.is_scheduled(job.step):
+            if job.step % self.epoch == 0:
+                is_due |= job.step % (self.checkpoint.keep_every or math.inf) == 0
+            is_last = job.step % self.epoch == 0 and self._is_over(job)
+            if is_due and not is_last and not self.is_scheduled(job.step):
                 self._save(job)
         return job.ending
 
@@ -252,6 +260,8 @@ def run_job(job, rules, tree, whole, output, patch):
     hooks = SimpleNamespace(
         on_step_end=on_step_end, on_epoch_end=lambda run: job.epoch_ends.append(run.step)
     )
+    if not rules.counts_epochs:
+        del hooks.on_epoch_end
     tree["train"]["max_steps"] = job.at if job.ending == "max_steps" else 0
     metrics = MetricsObserver(output, rules.train.log_every)
     try:
@@ -300,7 +310,9 @@ def check_result(job, rules, whole, best):
         assert result.test is None
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize(
+    "seed", [*range(25), *(pytest.param(n, marks=pytest.mark.slow) for n in range(25, 100))]
+)
 def test_jobs_follow_the_timetable(seed, data, tmp_path, monkeypatch):
     rules = Rules(seed)
     whole = run_whole(data, rules.variant)
@@ -336,4 +348,4 @@ def test_jobs_follow_the_timetable(seed, data, tmp_path, monkeypatch):
             assert job.result.stopped == (outcome == "signal")
             check_result(job, rules, whole, best)
         epoch_ends += job.epoch_ends
-    assert epoch_ends == list(range(rules.epoch, job.step + 1, rules.epoch))
+    assert epoch_ends == list(range(rules.epoch, job.step + 1, rules.epoch)) * rules.counts_epochs
