@@ -13,6 +13,7 @@ from typing import Any
 
 from mpidl.api.rendering import render_note
 from mpidl.log import route_messages, write_to_log
+from mpidl.task.metrics import format_loss
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
 from mpidl.train.observers.metrics import ProgressObserver
 
@@ -88,7 +89,7 @@ class NotebookProgress(Observer):
         done = round(WIDTH * share)
         bar = "#" * done + "." * (WIDTH - done)
         epoch = f"epoch {record.epoch + 1}/{record.epochs}"
-        self._show(f"[{bar}] {100 * share:3.0f} %  {epoch}, loss {record.loss:.4f}")
+        self._show(f"[{bar}] {100 * share:3.0f} %  {epoch}, loss {format_loss(record.loss)}")
 
     def evaluated(self, record: EvaluationRecord) -> None:
         text = record.result.describe()

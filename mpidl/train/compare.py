@@ -17,6 +17,7 @@ from mpidl.observe.metrics import read_metrics
 from mpidl.observe.table import markdown_table
 from mpidl.sync import STRATEGIES, StepScalars, mean_and_largest
 from mpidl.task import Evaluation, format_metric
+from mpidl.task.metrics import format_loss
 from mpidl.train.observers.events import Observer
 from mpidl.train.observers.faults import SlowRank
 from mpidl.train.observers.metrics import METRICS
@@ -235,7 +236,7 @@ def _row(outcome: StrategyOutcome, split: str, slowed: bool) -> dict[str, str]:
         shown = "-" if value is None else format_metric(metric, value)
         row[f"{split} {metric.replace('_', ' ')}"] = shown
     row |= {
-        "loss" if metric != "loss" else f"{split} loss": f"{outcome.quality.loss:.4f}",
+        "loss" if metric != "loss" else f"{split} loss": format_loss(outcome.quality.loss),
         "seconds": f"{outcome.seconds:.1f}",
         "samples/s": f"{outcome.samples / outcome.seconds:,.0f}",
         "MB sent by a rank": f"{outcome.report.get('sent_bytes', 0) / 1e6:.1f}",

@@ -16,6 +16,7 @@ from mpidl.observe.metrics import MetricsLog, read_metrics
 from mpidl.observe.progress import Progress
 from mpidl.report.charts import plot_run
 from mpidl.task import format_metric
+from mpidl.task.metrics import format_loss
 from mpidl.train.observers.events import (
     EvaluationRecord,
     Observer,
@@ -128,7 +129,7 @@ class ProgressObserver(Observer):
 
     def step_finished(self, record: StepRecord) -> None:
         if self._bar is not None and self._bar.shows_next_note:
-            note = f"epoch {record.epoch + 1}/{record.epochs} loss {record.loss:.4f}"
+            note = f"epoch {record.epoch + 1}/{record.epochs} loss {format_loss(record.loss)}"
             terms = (f"{key} {format_metric(key, value)}" for key, value in record.metrics.items())
             # An asynchronous rank takes more or fewer steps than the run.
             self._bar.advance(
