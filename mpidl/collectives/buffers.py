@@ -10,12 +10,13 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
-from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 import ml_dtypes
 import numpy as np
 
+from mpidl.accelerator.array import numpy_dtype
 from mpidl.accelerator.streams import TensorStream
 from mpidl.collectives import checks
 from mpidl.comm.transport import array_module, is_device
@@ -25,8 +26,10 @@ CPU, PINNED, MANAGED = 1, 3, 13  # DLPack device types that the host can read
 
 
 @cache
-def _converter() -> Any:
-    return import_module("mpidl.nn.torch.tensors")
+def _converter() -> ModuleType:
+    from mpidl.accelerator import tensors
+
+    return tensors
 
 
 def _nothing() -> None:
@@ -138,7 +141,7 @@ def _tensor_buffer(tensor: Any) -> TensorBuffer:
     with _reading(tensor):
         if tensor.is_meta or tensor.is_nested or tensor.layout is not sys.modules["torch"].strided:
             raise TypeError("it is not a dense tensor with data")
-        return TensorBuffer(tensor, _converter().numpy_dtype(tensor.dtype))
+        return TensorBuffer(tensor, numpy_dtype(tensor.dtype))
 
 
 @contextmanager

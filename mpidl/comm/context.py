@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
@@ -477,7 +476,9 @@ def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
         # enable encryption before any job data is sent
         context = CHANNELS["tls-like"].from_environment().open(context)
     if context.size > 1 and objects.largest(context.comm, int(bool(SECURITY.value))):
-        context = import_module("mpidl.storage.settings").open_site_channel(context)
+        from mpidl.storage.settings import open_site_channel
+
+        context = open_site_channel(context)
     handshake.agree_on_software(context)
     context = _with_common_thread_level(context)
     if context.is_root and (problem := context.cores.problem()):

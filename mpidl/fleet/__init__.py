@@ -20,7 +20,6 @@ is installed, the module also has `DataParallel`, `DistributedBatchSampler`, `di
 and `fused_allreduce_gradients`.
 """
 
-from importlib import import_module
 from typing import Any
 
 from mpidl.compat import provide_former_names
@@ -71,7 +70,9 @@ _OPTIONAL = (
 
 
 def __getattr__(name: str) -> Any:
-    return getattr(import_module("mpidl.distributed.paddle.parallel"), name)
+    from mpidl.distributed.paddle import parallel
+
+    return getattr(parallel, name)
 
 
 provide_former_names(__name__, REPLACEMENTS)

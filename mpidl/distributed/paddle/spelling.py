@@ -9,7 +9,6 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, wraps
-from importlib import import_module
 from typing import ParamSpec, TypeVar
 
 from mpidl.distributed.paddle import has_bool_dtype, is_paddle_object
@@ -99,7 +98,8 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
                 is_plain = args and name in REDUCE_IN_PLACE and own_keywords.isdisjoint(options)
                 if not (is_plain and is_paddle_object(args[0]) and has_bool_dtype(args[0])):
                     raise
-        calls = import_module("mpidl.distributed.paddle.calls")  # which imports `function`
+        from mpidl.distributed.paddle import calls  # which imports `function`
+
         result: _Result = calls.call_as_paddle(name, args, options)
         return result
 

@@ -13,8 +13,8 @@ from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.modeling.python_state import SECTION, PythonReplicas, average_statistics
-from mpidl.modeling.replicas import connect_runtime
 from mpidl.nn import Model
+from mpidl.nn.ranks import connect_runtime
 from mpidl.optim import RunState
 from mpidl.sync import AnyStrategy, AsynchronousStrategy
 
