@@ -10,7 +10,7 @@ read docs/reference/api/core.md:
     nn.Model(layers, shape, ops)    run the forward and backward passes
     collectives.all_reduce(array)   sum the gradients, with the ring or another algorithm
     optim.Adam(parameters, ops)     update the weights
-    fleet.init(strategy=...)        or train with Hogwild!, gossip or a parameter server
+    fleet                           or train with Hogwild!, gossip or a parameter server
     save_model, load_model          keep the model in a file, and differentiate it
 
 Without a loop of your own, `fit(x, y)` trains on arrays or files, and `load(path)` opens its run.

@@ -25,6 +25,7 @@ run = mpidl.fit(
     comm=part,
     output=f"runs/member-{member}",
     resume=True,
+    defaults="0.14",
     verbose=False,
 )
 parameters = np.array([[0.5, 0.5]], np.float32)

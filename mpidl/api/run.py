@@ -66,7 +66,7 @@ class Run:
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, defaults="0.14", verbose=False)
         >>> run.classes.tolist()
         ['high', 'low']
         >>> run.evaluate(x, y)["accuracy"]
@@ -493,7 +493,7 @@ def fit(
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, defaults="0.14", verbose=False)
         >>> run.predict([[1.0], [-1.0]]).tolist()
         ['high', 'low']
     """
@@ -525,7 +525,8 @@ def load(path: Path | str) -> Run:
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> _ = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, output="runs/signs", verbose=False)
+        >>> options = {"optim": {"lr": 0.1}, "epochs": 5, "verbose": False}
+        >>> _ = mpidl.fit(x, y, output="runs/signs", defaults="0.14", **options)
         >>> mpidl.load("runs/signs").predict([[-1.0]]).tolist()
         ['low']
     """

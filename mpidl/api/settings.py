@@ -17,7 +17,7 @@ from msgspec.structs import asdict
 from mpidl.api.choices import accepts_data, choose_by_axis_names
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, build_config
-from mpidl.config.defaults import asks_for_all_space, has_default, read_release
+from mpidl.config.defaults import NEWEST, asks_for_all_space, has_default, read_release
 from mpidl.config.inputs import EXPANDED, WRITER
 from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
@@ -29,7 +29,7 @@ from mpidl.data.storage.reader import SurveyReader
 from mpidl.data.volumes import list_varying
 from mpidl.errors import ConfigError, MpidlError, nearest
 from mpidl.files.paths import expand_settings
-from mpidl.log import route_messages
+from mpidl.log import logger, route_messages
 from mpidl.modeling.model_source import is_module, name_model
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.options import is_section
@@ -273,23 +273,37 @@ def choose_settings(
         return read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
 
     tree = choose_by_axis_names(wish, inspect_data, partial(_complete, given, model), build)
-    may_choose = manifest is None and has_default(given.get("defaults"), "log_scales")
-    if may_choose and "log" not in data and not is_code(model) and _needs_log_scale(tree, train):
-        tree["data"]["log"] = AUTO
+    if manifest is None and "log" not in data and not is_code(model):
+        _choose_log_scale(tree, train)
     return tree
 
 
-def _needs_log_scale(tree: Tree, train: Sequence[Path]) -> bool:
-    """Return whether values spread over many decades, and no setting relies on their units."""
+def _choose_log_scale(tree: Tree, train: Sequence[Path]) -> None:
+    """Set `data.log` for values that spread over many decades, or name the `defaults` that do."""
+    if has_default(tree.get("defaults"), "log_scales"):
+        if _name_wide_values(tree, train):
+            tree["data"]["log"] = AUTO
+    elif tree.get("task", {}).get("name") == "regression":
+        with np.errstate(all="ignore"):
+            names = _name_wide_values(tree, train)
+        if names:
+            logger.notice(
+                f"the values of {names} spread over many decades, so the model may fit only the "
+                f'largest; pass defaults="{NEWEST}" to train on a logarithmic scale (data.log)'
+            )
+
+
+def _name_wide_values(tree: Tree, train: Sequence[Path]) -> str:
+    """List the values that spread over many decades; "" if a setting relies on their units."""
     from mpidl.modeling.transforms.advice import name_wide_values
 
     with suppress(MpidlError), route_messages(None):  # the run reports invalid settings and data
         config = build(tree)
         if is_code(config.loss.name) or config.task.best not in (AUTO, "loss"):
-            return False
+            return ""
         with Mixture([SurveyReader(path, driver="posix", verify=False) for path in train]) as data:
-            return not list_varying(data.manifest.fields) and bool(name_wide_values(config, data))
-    return False
+            return "" if list_varying(data.manifest.fields) else name_wide_values(config, data)
+    return ""
 
 
 def _complete(given: Tree, model: str, facts: Facts) -> Tree:

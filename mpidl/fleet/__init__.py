@@ -2,7 +2,7 @@
 
     from mpidl import fleet
 
-    fleet.init("local_sgd", steps=8)
+    fleet.init("local_sgd", steps=8, defaults="0.14")
     optimizer = fleet.distributed_optimizer(Adam(model.parameters, model.ops), model)
     for x, y in batches:
         outputs, backward = model.forward(x, train=True)

@@ -103,7 +103,7 @@ class DistributedOptimizer:
         >>> from mpidl.models import build_layers
         >>> from mpidl.nn import CrossEntropy, Model
         >>> from mpidl.optim import Adam
-        >>> fleet.init()
+        >>> fleet.init(defaults="0.14")
         >>> model = Model(build_layers("mlp", (4,), 2, {}), (4,), fleet.create_ops("numpy"))
         >>> optimizer = fleet.DistributedOptimizer(Adam(model.parameters, model.ops), model)
         >>> x, y = np.eye(4, dtype=np.float32), np.array([0, 1, 0, 1])
@@ -404,7 +404,7 @@ def distributed_optimizer(
         >>> from mpidl.models import build_layers
         >>> from mpidl.nn import Model
         >>> from mpidl.optim import Adam
-        >>> fleet.init()
+        >>> fleet.init(defaults="0.14")
         >>> model = Model(build_layers("mlp", (4,), 2, {}), (4,), fleet.create_ops("numpy"))
         >>> optimizer = fleet.distributed_optimizer(Adam(model.parameters, model.ops), model)
         >>> list(optimizer.iterate_steps(3))

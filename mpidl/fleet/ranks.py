@@ -117,7 +117,7 @@ def init(
 
     Example:
         >>> from mpidl import fleet
-        >>> fleet.init("local_sgd", steps=8)
+        >>> fleet.init("local_sgd", steps=8, defaults="0.14")
         >>> fleet.worker_index(), fleet.worker_num()
         (0, 1)
     """

@@ -120,7 +120,7 @@ class Predictor:
         >>> import numpy as np
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, [0, 1] * 50
-        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, defaults="0.14", verbose=False)
         >>> predictor = mpidl.Predictor(run.path)
         >>> predictor.predict({"features": np.float32([[1.0], [-1.0]])})["label"].tolist()
         [1, 0]

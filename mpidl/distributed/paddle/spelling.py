@@ -9,7 +9,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, wraps
-from typing import ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar, cast
 
 from mpidl.distributed.paddle import has_bool_dtype, is_paddle_object
 from mpidl.errors import CollectiveError
@@ -100,8 +100,7 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
                     raise
         from mpidl.distributed.paddle import calls  # which imports `function`
 
-        result: _Result = calls.call_as_paddle(name, args, options)
-        return result
+        return cast("_Result", calls.call_as_paddle(name, args, options))
 
     return call
 

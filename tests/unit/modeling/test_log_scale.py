@@ -176,6 +176,18 @@ def test_fit_chooses_the_scale_only_with_its_defaults(rng, defaults, has_log):
     assert tuned.predictor.spec.fitted.log == run.predictor.spec.fitted.log
 
 
+@pytest.mark.parametrize(
+    ("decades", "options", "has_note"),
+    [(9, {}, True), (1, {}, False), (9, {"data": {"log": False}}, False)],
+    ids=["wide", "narrow", "declined"],
+)
+def test_fit_without_defaults_names_them_for_wide_values(rng, capsys, decades, options, has_note):
+    x = 10 ** rng.uniform(-decades, 0, (80, 2))
+    run = mpidl.fit(x, x.prod(axis=1), epochs=1, output="run", **options)
+    assert ("pass defaults=" in capsys.readouterr().err) == has_note
+    assert not run.predictor.spec.fitted.log
+
+
 def test_fit_takes_the_name_of_a_target_column(rng):
     frame = pytest.importorskip("pandas").DataFrame(rng.random((40, 3)), columns=[*"abc"])
     mpidl.fit(frame, ["b", "c"], epochs=1, data={"log": {"c": 1e-4}}, output="run", verbose=False)
