@@ -25,6 +25,7 @@ from mpidl.files.outages import (
 from mpidl.log import current_writer, logger
 from mpidl.modeling.preprocessing_notes import log_preprocessing
 from mpidl.observe.metrics import read_metrics
+from mpidl.report.diagnosis import WriteNextRun
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import RunResult
 from mpidl.train.observers.metrics import METRICS
@@ -67,13 +68,20 @@ class TrainingResult:
 
 
 def train(
-    tree: Tree, start: StartingPoint, context: Context, callbacks: Sequence[Any], *, verbose: bool
+    tree: Tree,
+    start: StartingPoint,
+    context: Context,
+    callbacks: Sequence[Any],
+    *,
+    verbose: bool,
+    write_next: WriteNextRun | None = None,
 ) -> TrainingResult:
     """Train a run to its end or until it is stopped. Collective.
 
     Args:
         tree: All settings, the same on all ranks.
         callbacks: Callback objects, which settings cannot hold.
+        write_next: Returns the call that repeats the run with other settings.
     """
     shows_progress = verbose and context.is_root
     resumes = start.resume or start.auto_resume
@@ -109,7 +117,7 @@ def train(
         config = build(tree, logger.info)
     config = follow_checkpoint(config, context, resumes=resumes, is_automatic=start.auto_resume)
     with using_resumed_base(config, context, resumes=resumes):
-        outcome = TrainingJob(config, make, prepare, _finish).run(context)
+        outcome = TrainingJob(config, make, prepare, partial(_finish, write_next)).run(context)
     if outcome is None:
         raise ConfigError(
             "this rank has no model to return: it was a spare, and no rank failed",
@@ -131,10 +139,10 @@ def _read_records(path: Path) -> Records:
     return []
 
 
-def _finish(trainer: Trainer, result: RunResult) -> TrainingResult:
+def _finish(write_next: WriteNextRun | None, trainer: Trainer, result: RunResult) -> TrainingResult:
     """Close the data, and give all ranks the metrics. Collective."""
     trainer.close()
-    log_verdict(result, trainer.config, trainer.parts)
+    log_verdict(result, trainer.config, trainer.parts, write_next)
     path = trainer.output / METRICS
     records = trainer.context.on_root(lambda: _read_records(path), f"reading {path}", Records)
     asked = any(

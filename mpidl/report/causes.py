@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import cast
 
 from mpidl.modeling.preprocessing_notes import doubt_classes, is_scaled
 from mpidl.report.comparison import POOLED, BaselineComparison
@@ -66,8 +67,13 @@ class LearningCurves:
 
     def select(self, kind: str, name: str = "loss") -> list[float]:
         """Return the finite values of a metric in the records of one kind."""
-        values = (record.get(name) for record in self.records if record["kind"] == kind)
-        return [value for value in values if isinstance(value, int | float) and abs(value) < 1e300]
+        return [value for _, value in self.select_points(kind, name)]
+
+    def select_points(self, kind: str, name: str = "loss") -> list[tuple[int, float]]:
+        """Return the values of `select`, each after its step."""
+        records = (record for record in self.records if record["kind"] == kind)
+        points = ((cast(int, record.get("step", 0)), record.get(name)) for record in records)
+        return [(at, y) for at, y in points if isinstance(y, int | float) and abs(y) < 1e300]
 
     def average_end(self, name: str = "loss") -> float:
         """Return the mean over the last quarter of the logged batches; NaN if there are none."""

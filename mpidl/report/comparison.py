@@ -36,6 +36,7 @@ LEARNED = (LINEAR, START)  # a tie with these baselines is no failure
 ROUNDING = 1e-6  # relative error of a few float32 operations
 MAX_OFFSET = 1000  # in standard deviations; targets with a larger one may be stored as float64
 ONLY_LINEAR = "the network did not help: the best model is its linear path alone (task.linear_path)"
+R2_RESOLUTION = 1e-4  # the smallest relative error that follows from a stored R2
 MAX_LISTED = 8  # quantities in a line of text
 POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantities together
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
@@ -293,6 +294,40 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             return []
         return [self.quantities[index].name for index in indices]
 
+    @property
+    def relative_errors(self) -> dict[str, float]:
+        """The RMSE of each quantity, divided by the standard deviation of its targets.
+
+        If the task reports no R2 for a quantity, the divisor is the error of the training mean.
+        """
+        mean = next((each.metrics for each in self.baselines if each.name == "mean"), {})
+        errors = {}
+        for position, quantity in enumerate(self.quantities):
+            key = quantity.key if len(self.quantities) > 1 else f"{self._prefix}rmse"
+            if (error := self.model.get(key)) is None:
+                continue
+            # The R2 of a table's column is listed under the column's position.
+            for name in (key, f"{key.partition('[')[0]}[{position}]"):
+                r2 = self.model.get(name.replace("rmse", "r2", 1))
+                if r2 is not None and math.isclose(self.model[name], error, rel_tol=1e-8):
+                    errors[quantity.name] = math.sqrt(1 - r2)
+            # The scores have ten digits, so the R2 of a very precise fit has lost its error.
+            if mean.get(key) and errors.get(quantity.name, 0) < R2_RESOLUTION:
+                errors[quantity.name] = error / mean[key]
+        return errors
+
+    def describe_relative_errors(self, *, is_complete: bool = False) -> str:
+        """Return `relative_errors` as a line, or "". A line with too many has the largest ones."""
+        errors = list(self.relative_errors.items())
+        if len(errors) > MAX_LISTED and not is_complete:
+            errors.sort(key=lambda item: -item[1])
+        items = [
+            f"{name if len(self.quantities) > 1 else ''} {float(f'{100 * error:.3g}'):g} %".strip()
+            for name, error in errors
+        ]
+        text = "; ".join(items) if is_complete else _list_some(items)
+        return text and f"{'log ' if self._prefix else ''}rmse / standard deviation: {text}"
+
     def record(self) -> dict[str, Any]:
         """Return the comparison for --json and `Run.baselines`; empty if there are no baselines.
 
@@ -333,6 +368,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             "baselines": baselines,
             **({"groups": self.groups} if self.groups else {}),
             "at_chance": self.at_chance,
+            **({"relative_errors": errors} if (errors := self.relative_errors) else {}),
         }
 
     def describe(self) -> str:
@@ -458,6 +494,8 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         ]
         if len(final.quantities) > 1 and errors:
             lines.append(f"{'test ' if self.test else ''}rmse by target: {_list_some(errors)}")
+        if relative := final.describe_relative_errors():
+            lines.append(f"{'test ' if self.test else ''}{relative}")
         if final._prefix and MEDIAN_ERROR in final.model:
             percent = 100 * final.model[MEDIAN_ERROR]
             lines.append(f"{'test ' if self.test else ''}median relative error: {percent:.3g} %")

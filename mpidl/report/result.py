@@ -39,6 +39,8 @@ def describe_result(facts: RunFacts) -> str:
             f"</div><p><small>On {sizes} samples, after step {comparison.step:,}. The best value "
             "of each split is bold.</small></p>"
         )
+        if relative := final.describe_relative_errors(is_complete=True):
+            text += f"<p>{escape(f'{final.split} {relative}'.strip())}</p>"
         if comparison.step == 0 and facts.settings.get("task.linear_path"):
             text += "<p>The best checkpoint is the linear model (task.linear_path).</p>"
     if comparison.reason:

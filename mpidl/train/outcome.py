@@ -42,8 +42,10 @@ from mpidl.modeling.evaluate import CheckedReader
 from mpidl.modeling.history.leaks import Leak, list_leaks
 from mpidl.observe.chart import Pictures
 from mpidl.observe.metrics import read_metrics
+from mpidl.options import full_names
 from mpidl.report.causes import LearningCurves, list_likely_causes
 from mpidl.report.comparison import ONLY_LINEAR, BaselineComparison, choose_metric
+from mpidl.report.diagnosis import WriteNextRun, diagnose, write_train_options
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
 from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES
@@ -424,8 +426,14 @@ def _note_missed_classes(result: RunResult, task: Task) -> None:
         logger.info(f"classes with an IoU of 0 in the last evaluation: {list_names(missed)}")
 
 
-def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
-    """Log how the model compares with the baselines."""
+def log_verdict(
+    result: RunResult, config: Config, parts: Parts, write_next: WriteNextRun | None = None
+) -> None:
+    """Log how the model compares with the baselines, and what limits the run.
+
+    Args:
+        write_next: Returns the command that repeats the run with other settings.
+    """
     comparison = result.comparison
     is_stated = comparison is not None and comparison.final.is_linear_path
     if parts.starts_linear and result.checkpoint and not (result.stopped or is_stated):
@@ -436,7 +444,7 @@ def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
     if comparison is None:
         return
     records = []
-    if parts.data.context.is_root and comparison.final.is_poor:
+    if parts.data.context.is_root:
         with suppress(MpidlError, OSError):
             records = read_metrics(Path(config.train.output, METRICS))
     curves = LearningCurves(records, config.loss.name, bool(config.task.linear_path))
@@ -447,3 +455,7 @@ def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
     )
     for line in comparison.list_lines(causes):
         logger.status(line)
+    settings = dict(full_names(config.to_tree()))
+    if diagnosis := diagnose(curves, settings, has_schedule=parts.has_schedule):
+        write_next = write_next or partial(write_train_options, Path(config.train.output))
+        logger.status(f"note: {diagnosis.what}; {diagnosis.advise(write_next)}")

@@ -11,6 +11,7 @@ import shlex
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ from mpidl.report.causes import (
     list_likely_causes,
     smooth_curve,
 )
+from mpidl.report.diagnosis import diagnose, write_train_options
 from mpidl.report.facts import STEP, Rank, RunFacts
 from mpidl.usercode.code import is_code
 
@@ -75,14 +77,28 @@ def loses_to_baseline(facts: RunFacts) -> Advice | None:
         with suppress(MpidlError, *UNDECODABLE):
             spec = read_input_spec(facts.meta, str(facts.folder))
     has_code = any(is_code(facts.settings.get(f"{part}.name")) for part in ("model", "loss"))
-    starts_fitted = bool(facts.settings.get("task.linear_path"))
-    curves = LearningCurves(facts.records, str(facts.settings.get("loss.name")), starts_fitted)
     causes = list_likely_causes(
-        curves, facts.last_step, _rate(facts), spec, final, has_code=has_code
+        _read_curves(facts), facts.last_step, _rate(facts), spec, final, has_code=has_code
     )
     if remedy := final.advise(causes):
         return Advice(final.describe().partition("\n")[0], remedy)
     return None
+
+
+def _read_curves(facts: RunFacts) -> LearningCurves:
+    starts_fitted = bool(facts.settings.get("task.linear_path"))
+    return LearningCurves(facts.records, str(facts.settings.get("loss.name")), starts_fitted)
+
+
+def is_limited(facts: RunFacts) -> Advice | None:
+    """Report the diagnosis that a finished run has printed, with the settings to try next."""
+    if facts.is_script or facts.comparison is None or facts.how not in ("finished", "unknown"):
+        return None
+    has_schedule = not facts.has_module_optimizers
+    diagnosis = diagnose(_read_curves(facts), facts.settings, has_schedule=has_schedule)
+    if diagnosis is None:
+        return None
+    return Advice(diagnosis.what, diagnosis.advise(partial(write_train_options, facts.folder)))
 
 
 def diverges(facts: RunFacts) -> Advice | None:
@@ -92,7 +108,7 @@ def diverges(facts: RunFacts) -> Advice | None:
     if "loss is not finite" in facts.reason:
         return Advice("training diverged: the loss became infinite or NaN", rate)
     losses = smooth_losses(facts)
-    if not has_diverged(losses):
+    if not has_diverged(losses) or is_limited(facts):
         return None
     least = min(losses)
     last = losses[-1]
@@ -137,7 +153,7 @@ def misses_classes(facts: RunFacts) -> Advice | None:
 
 def overfits(facts: RunFacts) -> Advice | None:
     """Report a validation loss that has risen by at least 10 % from its minimum."""
-    if _has_verdict(facts):
+    if _has_verdict(facts) or is_limited(facts):
         return None  # best.h5 has the model from before, and a poor verdict has its own diagnosis
     tests = [record["loss"] for record in facts.of_kind("evaluation", "loss")]
     if not is_past_minimum(tests):
@@ -315,6 +331,7 @@ COST_RULES: Sequence[Rule] = (
 GROUPS: Sequence[Sequence[Rule]] = (
     (crashed,),
     (loses_to_baseline,),
+    (is_limited,),
     LEARNING_RULES,
     *((rule,) for rule in COST_RULES),
 )
