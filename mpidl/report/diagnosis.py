@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.files import read_value, write_value
-from mpidl.report.causes import FEW, MANY_STEPS, LearningCurves, has_diverged, smooth_curve
+from mpidl.report.causes import FALLEN, FEW, MANY_STEPS, LearningCurves, has_diverged, smooth_curve
 
 PRECISE = 0.01  # relative error below which a model needs no advice
 JUMP = 10  # factor by which the training loss rises in a divergence
@@ -147,6 +147,10 @@ class _Run:
         final = min(self.validation.losses, default=self.training.end)
         return final < PRECISE**2 * self.training.losses[0]
 
+    @property
+    def _has_high_rate(self) -> bool:
+        return self.optimizer in ADAM and max(self.rates, default=0) > 3 * ADAM_RATE
+
     # --- divergence ---
     def find_divergence(self) -> Diagnosis | None:
         changes = [after - before for before, after in pairwise(self.rates) if after != before]
@@ -185,12 +189,14 @@ class _Run:
         losses = self.training.losses
         peak = max(losses)
         index = losses.index(peak)
-        if peak < 2 * JUMP * self._untrained or self.is_precise:
+        # Only some steps are logged, so a low peak suffices if the learning rate is suspect.
+        if peak < (3 if self._has_high_rate else JUMP) * self._untrained or self.is_precise:
             return ""
-        if peak < JUMP * max(losses[len(losses) // 2 :]):
+        if peak < 3 * max(losses[len(losses) // 2 :]):
             return ""  # outliers in the data recur
-        if losses[index + 1] < 2 * self._untrained and self.curves.has_learned:
-            return ""  # one batch with an outlier
+        after = statistics.median(losses[index + 1 : index + 4])
+        if after < (2 if self.curves.starts_fitted else FALLEN) * self._untrained:
+            return ""  # a batch with an outlier does not undo the training
         step = self.training.steps[index]
         return f"the training loss rose from {losses[0]:.3g} to {peak:.3g} at step {step:,}"
 
@@ -214,10 +220,9 @@ class _Run:
         if len(losses) < 4 or self.is_precise:
             return None
         best, last, training = min(losses), self.validation.end, self.curves.average_end()
-        # The best model may be the linear path of step 0.
-        step = max(
-            self.validation.steps[losses.index(best)], min(filter(None, self.validation.steps))
-        )
+        step = max(self.validation.steps[losses.index(best)], 1)
+        if self.curves.starts_fitted and best > 0.98 * losses[0]:
+            return None  # the network has never helped, and the best model is the linear path
         has_memorized = JUMP * training < best and losses.index(best) < len(losses) / 4
         if not (has_memorized or last > OVERFIT * best > OVERFIT**2 * training):
             return None
@@ -230,13 +235,13 @@ class _Run:
         return Diagnosis(what, self._raise_weight_decay(step), "add data or regularization")
 
     def _raise_weight_decay(self, step: int) -> NextSettings:
-        """Return the weight decay that shrinks unused weights by a factor of e in `step` steps."""
+        """Return the weight decay that shrinks unused weights by 1 / e in twice `step` steps."""
         if self.optimizer not in (*ADAM, "sgd") or not max(self.rates, default=0):
             return {}
-        decay = 1 / (max(self.rates) * step)
+        decay = 1 / (2 * step * max(self.rates))
         if self.optimizer == "sgd":  # momentum amplifies an L2 penalty
             decay *= 1 - self.settings.get("optim.momentum", 0)
-        decay = min(decay, 0.03 / max(self.rates))
+        decay = min(decay, 0.02 / max(self.rates))
         if self.optimizer == "adam":  # whose L2 penalty is no decay
             return {"optim.name": "adamw", "optim.weight_decay": _round(decay)}
         return {"optim.weight_decay": _round(max(decay, 3 * self.settings["optim.weight_decay"]))}
@@ -255,6 +260,10 @@ class _Run:
                 f"{losses[0]:.3g} to {last:.3g}"
             )
             return Diagnosis(what, {"optim.lr": _round(10 * self.settings["optim.lr"])})
+        lower_rate = {"optim.lr": ADAM_RATE} if self._has_high_rate else {}
+        if lower_rate and not self.curves.has_learned:
+            what = f"the run underfits: its training loss ends at {training:.3g}, about as it began"
+            return Diagnosis(what, lower_rate)
         # Noise in the labels makes the curve flat early; a falling learning rate gains little then.
         steps = self.training.steps[-1]
         name, curve = "validation", self.validation
@@ -267,7 +276,7 @@ class _Run:
             f"the run underfits: in its second half, the {name} loss still fell from {half:.3g} "
             f"to {curve.end:.3g}"
         )
-        return Diagnosis(what, self._lengthen())
+        return Diagnosis(what, {**self._lengthen(), **lower_rate})  # a longer run might diverge
 
     @property
     def _has_low_rate(self) -> bool:

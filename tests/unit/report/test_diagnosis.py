@@ -52,7 +52,8 @@ def judge(training, validation=None, *, steps=2000, rate=lambda t: 0.02, setting
         if validation is not None and index and index % options.get("every", 2) == 0:
             loss = validation(t)
             records.append({"kind": "evaluation", "step": step, "loss": loss, "r2": 1 - loss})
-    curves, settings = LearningCurves(records, "mse", False), SETTINGS | dict(settings)
+    settings = SETTINGS | dict(settings)
+    curves = LearningCurves(records, "mse", "task.linear_path" in settings)
     result = diagnose(curves, settings, has_schedule=options.get("has_schedule", True))
     return result and (result.what.split(":")[0].split()[-1], dict(result.settings))
 
@@ -63,6 +64,18 @@ def test_a_run_that_still_improves_is_made_longer():
     stepped = {"train.steps": 2000, "optim.schedule": "step", "optim.milestones": [3, 5]}
     longer = {"train.steps": 8000, "optim.milestones": [12, 20]}
     assert judge(falling, falling, settings=stepped) == ("underfits", longer)
+
+
+def test_a_high_learning_rate_is_lowered():
+    def spiking(t):
+        return 4 if t == 0.01 else 1.2 - t
+
+    high = {"rate": lambda t: 0.3, "settings": {"optim.lr": 0.3}}
+    lower = {"optim.lr": 0.01}
+    assert judge(falling, falling, **high) == ("underfits", {"train.epochs": 200} | lower)
+    assert judge(lambda t: 1, lambda t: 1, **high) == ("underfits", lower)
+    assert judge(spiking, **high) == ("diverged", lower)
+    assert judge(spiking) is judge(lambda t: 1, lambda t: 1) is None
 
 
 def test_a_low_learning_rate_is_raised_except_in_fine_tuning():
@@ -79,10 +92,10 @@ def test_a_low_learning_rate_is_raised_except_in_fine_tuning():
 @pytest.mark.parametrize(
     ("optimizer", "expected"),
     [
-        ({}, {"optim.weight_decay": 0.12}),  # 1 / (0.02 * 400)
+        ({}, {"optim.weight_decay": 0.062}),  # 1 / (2 * 400 * 0.02)
         ({"optim.weight_decay": 0.1}, {"optim.weight_decay": 0.3}),
-        ({"optim.name": "adam"}, {"optim.name": "adamw", "optim.weight_decay": 0.12}),
-        ({"optim.name": "sgd", "optim.momentum": 0.9}, {"optim.weight_decay": 0.012}),
+        ({"optim.name": "adam"}, {"optim.name": "adamw", "optim.weight_decay": 0.062}),
+        ({"optim.name": "sgd", "optim.momentum": 0.9}, {"optim.weight_decay": 0.0062}),
         ({"optim.name": "lars"}, {}),
     ],
 )
@@ -122,6 +135,8 @@ def test_other_curves_get_no_line():
     assert judge(lambda t: 100 if t == 0.2 else flat(t), flat) is None  # an outlier
     assert judge(memorizing, lambda t: flat(t) + 0.2 * (t > 0.95)) is None
     assert judge(jumping, rate=lambda t: 1 - t % 0.5) is None  # a warm restart
+    linear = {"task.linear_path": True}
+    assert judge(memorizing, lambda t: 0.4 + t, settings=linear) is None  # it is the best model
     assert judge(lambda t: jumping(t) - 0.5) is None
     assert judge(jumping, jumping, settings={"privacy.clip": 1.0}) is None
 
