@@ -195,8 +195,9 @@ class _Run:
         if peak < 3 * max(losses[len(losses) // 2 :]):
             return ""  # outliers in the data recur
         after = statistics.median(losses[index + 1 : index + 4])
-        if after < (2 if self.curves.starts_fitted else FALLEN) * self._untrained:
-            return ""  # a batch with an outlier does not undo the training
+        is_undone = after > FALLEN * self._untrained and not self.curves.starts_fitted
+        if not is_undone and losses[index + 1] < 2 * self._untrained:
+            return ""  # a batch with an outlier has no effect on the next ones
         step = self.training.steps[index]
         return f"the training loss rose from {losses[0]:.3g} to {peak:.3g} at step {step:,}"
 
@@ -262,7 +263,10 @@ class _Run:
             return Diagnosis(what, {"optim.lr": _round(10 * self.settings["optim.lr"])})
         lower_rate = {"optim.lr": ADAM_RATE} if self._has_high_rate else {}
         if lower_rate and not self.curves.has_learned:
-            what = f"the run underfits: its training loss ends at {training:.3g}, about as it began"
+            what = (
+                "the run underfits, or its first steps have diverged: the training loss ends at "
+                f"{training:.3g}, about as it began"
+            )
             return Diagnosis(what, lower_rate)
         # Noise in the labels makes the curve flat early; a falling learning rate gains little then.
         steps = self.training.steps[-1]

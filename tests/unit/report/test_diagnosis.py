@@ -73,7 +73,7 @@ def test_a_high_learning_rate_is_lowered():
     high = {"rate": lambda t: 0.3, "settings": {"optim.lr": 0.3}}
     lower = {"optim.lr": 0.01}
     assert judge(falling, falling, **high) == ("underfits", {"train.epochs": 200} | lower)
-    assert judge(lambda t: 1, lambda t: 1, **high) == ("underfits", lower)
+    assert judge(lambda t: 1, lambda t: 1, **high) == ("diverged", lower)
     assert judge(spiking, **high) == ("diverged", lower)
     assert judge(spiking) is judge(lambda t: 1, lambda t: 1) is None
 
