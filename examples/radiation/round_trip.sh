@@ -12,7 +12,10 @@ for peak in 1600 2600; do "${solve[@]}" ./solver $peak; done
 echo "== 2. mpidl reads them, and trains with the ring"
 mpirun -n 2 mpidl shard peak{1600,2600}-*.rad --open readers.py:read_cells \
     --feature temperature --feature soot --label emission --split 0.9,0.1 --out data
-mpirun -n 2 mpidl train run.toml
+mpidl init data --out radiation.toml
+# In float32, Newton's method would stall at 7 digits. The emission is nearly a power law.
+mpirun -n 2 mpidl train radiation.toml --set train.precision=float64 --set sync.algorithm=ring \
+    --set 'data.log=["temperature", "soot", "emission"]'
 
 echo "== 3. The model returns to the solver"
 mpidl export runs/radiation net.c

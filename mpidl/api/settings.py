@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import shlex
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,6 +21,7 @@ from mpidl.config.defaults import NEWEST, asks_for_all_space, has_default, read_
 from mpidl.config.inputs import EXPANDED, WRITER
 from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
+from mpidl.config.suggest.exact import ACTIVATION, RecipeTrial, apply_exact_recipe, may_be_exact
 from mpidl.config.suggest.facts import Setting
 from mpidl.config.suggest.refine import are_small_tensors
 from mpidl.data.schema.manifest import Manifest
@@ -248,6 +249,7 @@ def choose_settings(
     ranks: int,
     validation: Path | None = None,
     manifest: Manifest | None = None,
+    resumed: Callable[[], Tree] | None = None,
 ) -> Tree:
     """Return all settings of a run: the given ones, plus defaults that suit the data.
 
@@ -255,6 +257,7 @@ def choose_settings(
         given: Sections from `read_arguments`.
         ranks: Number of ranks that will train.
         manifest: Describes the training data if they are a custom dataset.
+        resumed: Returns the stored settings of the run that the call resumes.
 
     Raises:
         MpidlError: The data is unsuitable for training, or for the given settings.
@@ -275,6 +278,64 @@ def choose_settings(
     tree = choose_by_axis_names(wish, inspect_data, partial(_complete, given, model), build)
     if manifest is None and "log" not in data and not is_code(model):
         _choose_log_scale(tree, train)
+    if "log" in tree["data"]:
+        given = merge_settings(given, {"data": {"log": tree["data"]["log"]}})
+    has_trial = manifest is None and has_default(given.get("defaults"), "recipe_trial")
+    if has_trial and "model" not in given and tree["task"]["name"] == "regression":
+        with suppress(MpidlError):  # the run reports invalid settings and data
+            facts = inspect_data(wish)
+            if may_be_exact(facts) and resumed:
+                return _keep_exact_recipe(given, facts, resumed()) or tree
+            if may_be_exact(facts):
+                return _choose_exact_recipe(given, facts) or tree
+    return tree
+
+
+def _choose_exact_recipe(given: Tree, facts: Facts) -> Tree | None:
+    """Return the settings with the recipe for exact data, if a trial favors it."""
+    from mpidl.modeling.transforms.advice import find_linear_path_obstacle
+    from mpidl.train.recipe_trial import try_recipes
+
+    one_rank = replace(facts, ranks=1)
+    usual = build(_complete(given, "", one_rank))
+    if "optim" in given or usual.privacy.is_on or is_code(usual.loss.name):
+        return None
+    readers = [SurveyReader(path, driver="posix", verify=False) for path in facts.folders]
+    with route_messages(None), Mixture(readers) as training:
+        exact = _add_exact_recipe(given, one_rank)
+        if not find_linear_path_obstacle(usual, training):
+            exact["task"].setdefault("linear_path", AUTO)
+        trial = try_recipes(usual, build(exact), training)
+    if trial is None:
+        return None
+    logger.info(f"using {trial.describe()}")
+    tree = _add_exact_recipe(given, facts, trial)
+    if trial.has_linear_path:
+        tree["task"].setdefault("linear_path", AUTO)
+    return tree
+
+
+def _keep_exact_recipe(given: Tree, facts: Facts, stored: Tree) -> Tree | None:
+    """Return the settings of a resumed run, if its trial has chosen the recipe for exact data."""
+    if stored["model"].get("activation") != ACTIVATION:
+        return None
+    tree = _add_exact_recipe(given, facts) | {name: stored[name] for name in ("model", "optim")}
+    if stored.get("task", {}).get("linear_path"):
+        tree["task"].setdefault("linear_path", AUTO)
+    return merge_settings(tree, {"optim": given.get("optim", {})})
+
+
+def _add_exact_recipe(given: Tree, facts: Facts, trial: RecipeTrial | None = None) -> Tree:
+    """Return the given settings, with the recipe for exact data for those that are missing."""
+    usual = build(_complete(given, "", facts)).train
+    requested = given.get("train", {})
+    # With a given number of epochs, the smaller batches of the usual recipe give more steps.
+    batch = usual.global_batch if requested.keys() & {"global_batch", "epochs"} else None
+    blocks = apply_exact_recipe(suggest(facts, "").blocks, facts, trial, batch)
+    tree = _merge_blocks(given, blocks)
+    if requested.keys() & {"steps", "epochs"}:
+        steps = usual.steps or usual.epochs * facts.samples // usual.global_batch
+        tree["optim"]["warmup_steps"] = min(tree["optim"]["warmup_steps"], steps // 20)
     return tree
 
 
@@ -327,9 +388,13 @@ def _complete(given: Tree, model: str, facts: Facts) -> Tree:
 
 
 def _add_suggestions(given: Tree, model: str, facts: Facts, *, is_sized: bool) -> Tree:
+    return _merge_blocks(given, suggest(facts, "", model, is_sized=is_sized).blocks)
+
+
+def _merge_blocks(given: Tree, blocks: Sequence[Block]) -> Tree:
     tree: Tree = {
         block.name: {entry.key: entry.value for entry in block.settings if entry.active}
-        for block in suggest(facts, "", model, is_sized=is_sized).blocks
+        for block in blocks
         if block.name not in LEFT_OUT
     }
     tree["optim"] = {} if _has_optimizers(given) else tree["optim"]

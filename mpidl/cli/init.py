@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import shlex
 import tomllib
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -31,6 +32,8 @@ from mpidl.usercode.code import is_code
 if TYPE_CHECKING:
     from mpidl.config import Config
     from mpidl.config.suggest import Block, Facts, Suggestion
+    from mpidl.config.suggest.exact import RecipeTrial
+    from mpidl.config.suggest.refine import TransformAdvice
     from mpidl.data.schema.manifest import Manifest
     from mpidl.data.storage.mixture import Mixture
 
@@ -329,8 +332,8 @@ def _open_training(facts: Facts) -> Mixture:
 
 def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Suggestion]:
     """Inspect the data, and choose a built-in model with its transforms."""
-    from mpidl.config import build_config
-    from mpidl.config.suggest import NEWEST_DEFAULTS, refine, suggest, write_toml
+    from mpidl.config.suggest import refine, suggest
+    from mpidl.config.suggest.exact import apply_exact_recipe, may_be_exact
     from mpidl.config.suggest.patches import add_patches
     from mpidl.data.schema.axes import may_have_channels_first
     from mpidl.modeling.preprocessing_notes import describe_series_order
@@ -357,12 +360,33 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
     suggestion = suggest(facts, run_name(args.data[0], args.out), model, is_sized=True)
     if facts.has_patches:
         return facts, replace(suggestion, blocks=add_patches(suggestion.blocks, facts))
-    tree = tomllib.loads(write_toml((NEWEST_DEFAULTS, *suggestion.blocks), ()))
     with route_notes(lambda text: None), _open_training(facts) as training:  # `check` has the notes
-        config = build_config(tree, str(args.out), note=lambda text: None)
-        advice = advise_transforms(config, training)
-    blocks = refine.add_transforms(suggestion.blocks, facts, advice)
+        advice = advise_transforms(_build_quietly(suggestion.blocks), training)
+        blocks = refine.add_transforms(suggestion.blocks, facts, advice)
+        has_trial = may_be_exact(facts) and not args.model
+        if has_trial and (trial := _try_recipes(facts, advice, training)):
+            blocks = apply_exact_recipe(blocks, facts, trial)
     return facts, replace(suggestion, blocks=blocks)
+
+
+def _try_recipes(facts: Facts, advice: TransformAdvice, training: Mixture) -> RecipeTrial | None:
+    """Run the trial with the settings for one rank, so that --ranks cannot change its result."""
+    from mpidl.config.suggest import refine, suggest
+    from mpidl.config.suggest.exact import apply_exact_recipe
+    from mpidl.train.recipe_trial import try_recipes
+
+    facts = replace(facts, ranks=1)
+    usual = refine.add_transforms(suggest(facts, "trial").blocks, facts, advice)
+    exact = apply_exact_recipe(usual, facts)
+    return try_recipes(_build_quietly(usual), _build_quietly(exact), training)
+
+
+def _build_quietly(blocks: Sequence[Block]) -> Config:
+    from mpidl.config import build_config
+    from mpidl.config.suggest import NEWEST_DEFAULTS, write_toml
+
+    tree = tomllib.loads(write_toml((NEWEST_DEFAULTS, *blocks), ()))
+    return build_config(tree, "mpidl init", note=lambda text: None)
 
 
 def run_name(data: Path, out: Path) -> str:

@@ -60,7 +60,7 @@ def train_model_of_init() -> tuple[str, int]:
     rows = np.hstack([x, np.sin(3 * x[:, :9]) + 0.2 * x[:, :9] * x[:, 2:]])  # `init` adds ramps
     np.savetxt("cells.csv", rows, "%.6g", ",", header=header, comments="")
     run(f"mpidl shard cells.csv --label {' --label '.join(labels)} --split 0.8,0.2 --out data")
-    run("mpidl init data")
+    run("mpidl init data --model mlp")  # without a trial: the recipe for noisy tables
     run("mpidl train run.toml --set train.epochs=10 --set train.output=run")
     return "run", x.shape[1]
 

@@ -72,8 +72,9 @@ def radiation(terminal):
     np.savez("cells.npz", **cells)
     roles = "--feature temperature --feature soot --label emission"
     terminal.prepare(f"shard cells.npz {roles} --split 0.9,0.1 --out cells")
-    data = "--set=data.train=cells/train", "--set=data.validation=cells/test"
-    return ["examples/radiation/run.toml", *data]
+    terminal.prepare("init cells --out radiation.toml")
+    settings = "train.precision=float64", "sync.algorithm=ring", 'data.log=["soot", "emission"]'
+    return ["radiation.toml", *(f"--set={setting}" for setting in settings)]
 
 
 def plume(terminal):

@@ -74,7 +74,7 @@ def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
     assert textwrap.indent(terminal.text(call), "    ") in source
     output = terminal.run("bash round_trip.sh")
     *_, exact, learned = re.findall(r"temperature ([\d.]+) K, at most (\d+)", output)
-    assert abs(float(learned[0]) - float(exact[0])) < 2
+    assert abs(float(learned[0]) - float(exact[0])) < 0.05
     assert int(learned[1]) <= int(exact[1]) + 1  # a wrong tangent would converge only linearly
 
 

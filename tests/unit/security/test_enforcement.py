@@ -241,3 +241,29 @@ def test_a_member_without_the_first_rank_is_checked_and_audited(one_level, monke
         for _ in range(2):
             mpidl.Reader("granted").close()
     assert capsys.readouterr().err.count("not checked against the policy") == 1
+
+
+def test_init_runs_its_trial_only_with_the_right_to_train(own_site, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    x = np.random.default_rng(0).random((100, 2))
+    np.savez("a.npz", x=x, y=x[:, 0] * x[:, 1])
+    assert not main(["shard", "a.npz", "--out", "data"])
+    Path("site.toml").write_text('[security]\nidentity = "run-7"\nenforce_policy = true')
+    monkeypatch.setenv("MPIDL_SECURITY", str(tmp_path / "site.toml"))
+    path = own_site.folder / "site" / "policy.toml"
+    for version, role in enumerate(["researcher", "member"], 1):
+        policy = POLICY.format(version=version, data=tmp_path.resolve())
+        write(path, policy.replace("researcher", role).encode())
+        sign_policy(path, own_site.authority)
+        assert not main(["init", "data", "--overwrite"])
+        assert ("exact data" in Path("run.toml").read_text()) == (role == "researcher")
+
+
+def test_init_writes_no_error_of_its_trial_on_encrypted_data(own_site, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    x = np.random.default_rng(0).random((100, 2))
+    np.savez("a.npz", x=x, y=x[:, 0] * x[:, 1])
+    assert not main(["shard", "a.npz", "--out", "data", "--seal-for", "ada"])
+    assert not main(["init", "data"])
+    reason = Path("run.toml").read_text().partition("[model]")[2].partition("name =")[0]
+    assert "exact data" in reason and not re.search(r"\d", reason)

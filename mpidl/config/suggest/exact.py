@@ -1,0 +1,131 @@
+"""The recipe for exact data: vectors that a solver has computed, which have no noise.
+
+`mpidl.train.recipe_trial` measures whether it suits a dataset. docs/design/training.md has the
+measurements behind the values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from mpidl.config.suggest.facts import Block, Facts, Setting
+from mpidl.config.suggest.training import SAMPLES_A_RANK, SHORTEST
+from mpidl.storage import current_operation
+
+ACTIVATION = "silu"
+BATCH = 512
+MIN_STEPS = 12_000
+STEPS_BY_ROOT = 30  # times the square root of the samples
+WIDE = 32  # inputs and outputs together, from which narrow layers limit the precision
+MANY_SAMPLES = 10_000  # enough for wide layers
+EASY = 0.002  # trial error below which a small network is precise enough
+NARROW_WIN = 0.6  # ratio of the trial errors above which some noise is likely
+NOISE_DECAY = 100  # further weight decay for such data, times the samples
+
+
+@dataclass(frozen=True)
+class RecipeTrial:
+    """The result of a short training of both recipes.
+
+    Attributes:
+        exact: The held-out RMSE of the recipe for exact data, relative to the targets' spread.
+        usual: The same error for the usual recipe.
+        has_linear_path: Whether the recipe for exact data had that error with a linear path.
+    """
+
+    exact: float
+    usual: float
+    has_linear_path: bool
+
+    def describe(self) -> str:
+        """Return why the recipe for exact data was chosen."""
+        if current_operation().encrypted_inputs:  # the configuration is never encrypted
+            return "the recipe for exact data, which a short trial on held-out rows has favored"
+        return (
+            f"the recipe for exact data: in a short trial, its held-out error was only "
+            f"{self.exact:.2g} of the targets' spread (the usual recipe: {self.usual:.2g})"
+        )
+
+
+def may_be_exact(facts: Facts) -> bool:
+    """Return whether the recipe for exact data applies to the task: a regression of vectors."""
+    return facts.task == "regression" and facts.kind == "vector" and not facts.lead
+
+
+def apply_exact_recipe(
+    blocks: Sequence[Block],
+    facts: Facts,
+    trial: RecipeTrial | None = None,
+    batch: int | None = None,
+) -> tuple[Block, ...]:
+    """Return the sections of an `mlp` with the recipe for exact data instead of the usual recipe.
+
+    Args:
+        trial: The result that has chosen the recipe; None for the trial itself.
+        batch: The global batch size, if it is not to be chosen.
+    """
+    sections = {block.name: block.settings for block in blocks}
+    sections["data"] = tuple(s for s in sections["data"] if s.key not in ("robust", "ramps"))
+    if trial and not trial.has_linear_path:
+        sections["task"] = tuple(map(_disable_linear_path, sections["task"]))
+    sections["model"] = (
+        Setting("name", "mlp", trial.describe() if trial else ""),
+        _choose_hidden(facts, trial),
+        Setting("activation", ACTIVATION, "smooth derivatives, which Newton's method needs"),
+    )
+    sections["optim"] = (
+        Setting("name", "adamw", "works well without much tuning"),
+        Setting("lr", 0.01, "keep it for a larger batch too: a higher learning rate may diverge"),
+        Setting("beta1", 0.98, "averages the gradients of more steps than the usual 0.9"),
+        Setting("beta2", 0.99, "follows a falling loss more quickly than the usual 0.999"),
+        _choose_weight_decay(facts, trial),
+        Setting("schedule", "cosine", "the learning rate decays to zero at the last step"),
+        Setting("warmup_steps", 200, "learning rate warmup stabilizes the first steps"),
+    )
+    length = {setting.key: setting for setting in _choose_length(facts, batch)}
+    # The error falls mostly in the last steps of the schedule, so an early stop would be costly.
+    kept = [setting for setting in sections["train"] if setting.key != "patience"]
+    sections["train"] = tuple(length.get(setting.key, setting) for setting in kept)
+    return tuple(replace(block, settings=sections[block.name]) for block in blocks)
+
+
+def _disable_linear_path(setting: Setting) -> Setting:
+    if setting.key != "linear_path" or not setting.active:
+        return setting
+    return replace(setting, why="off: the trial was more precise without it", active=False)
+
+
+def _choose_hidden(facts: Facts, trial: RecipeTrial | None) -> Setting:
+    outputs = sum(math.prod(label.shape) for label in facts.labels.values())
+    cost = "; a solver pays for each unit in every call"
+    if trial and trial.exact < EASY:
+        return Setting("hidden", [32, 32], f"a small network is precise enough here{cost}")
+    if facts.elements + outputs >= WIDE and facts.samples >= MANY_SAMPLES:
+        return Setting("hidden", [128, 128], f"wide layers for many inputs and outputs{cost}")
+    return Setting("hidden", [64, 64, 64], f"wider layers may be more precise{cost}")
+
+
+def _choose_weight_decay(facts: Facts, trial: RecipeTrial | None) -> Setting:
+    decay = facts.elements / facts.samples
+    why = "smooths the fit between the samples; raise it if the labels have noise"
+    if trial and trial.exact > max(EASY, NARROW_WIN * trial.usual):
+        decay += NOISE_DECAY / facts.samples
+        why = "the trial was close, so the labels may have some noise; lower it if they have none"
+    return Setting("weight_decay", float(f"{min(0.1, decay):.1g}"), why)
+
+
+def _choose_length(facts: Facts, batch: int | None) -> tuple[Setting, Setting]:
+    if batch is None:
+        # Equal batches, because the gradient of a small remainder would disturb a precise fit
+        largest = max(BATCH, 2 * SAMPLES_A_RANK * (facts.ranks or 1))
+        batch = math.ceil(facts.samples / math.ceil(facts.samples / largest))
+    per_epoch = math.ceil(facts.samples / batch)
+    steps = max(MIN_STEPS, STEPS_BY_ROOT * math.sqrt(facts.samples))
+    epochs = max(SHORTEST, math.ceil(steps / per_epoch))
+    why = f"{epochs * per_epoch:,} steps; without noise, more steps give a smaller error"
+    return (
+        Setting("epochs", epochs, why),
+        Setting("global_batch", batch, "batch size over all ranks"),
+    )
