@@ -26,17 +26,19 @@
 /* Threads split the outputs, never a single sum, so results are bitwise independent of the thread
  * count. */
 extern int mpidl_threads, mpidl_winograd;
+/* The most work for which a loop stays on one thread. Tests lower it to split small arrays. */
+extern long mpidl_serial_work;
 void mpidl_barrier(long *arrivals);
 #define PRAGMA(text) _Pragma(#text)
 #define PARALLEL PRAGMA(omp parallel num_threads(mpidl_threads) if (mpidl_threads > 1))
 // clang-format off
 #define PARALLEL_FOR(work)                                              \
     PRAGMA(omp parallel for schedule(static) num_threads(mpidl_threads) \
-           if (mpidl_threads > 1 && (work) > (1 << 15)))
+           if (mpidl_threads > 1 && (work) > mpidl_serial_work))
 /* For loops over so many arrays that the compiler gives up testing them for overlap */
 #define PARALLEL_SIMD_FOR(work)                   \
     PRAGMA(omp parallel for simd schedule(static) \
-           num_threads((work) > (1 << 15) ? MAX(mpidl_threads, 1) : 1))
+           num_threads((work) > mpidl_serial_work ? MAX(mpidl_threads, 1) : 1))
 // clang-format on
 #define SHARED_FOR PRAGMA(omp for schedule(static))
 /* Loop over this thread's contiguous share of [0, count), without a barrier at the end. */

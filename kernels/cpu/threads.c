@@ -3,6 +3,7 @@
 #include <sys/mman.h>
 
 int mpidl_threads = 1, mpidl_winograd = 1;
+long mpidl_serial_work = 1 << 15;
 
 /* Enable or disable Winograd convolutions. */
 void mpidl_set_winograd(int allowed) {

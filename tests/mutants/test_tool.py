@@ -1,6 +1,7 @@
 """The tool gives each mutant of a small module the verdict that its tests imply."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -57,3 +58,10 @@ def test_the_targets_exist_and_the_planted_faults_apply():
         compile(patch_source(fault), fault["file"], "exec")
         paths += fault["tests"]
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_each_function_of_the_tour_has_a_fault_for_its_test():
+    page = (ROOT / "docs/architecture.md").read_text()
+    rows = re.findall(r"(?m)^\|.*\| `(mpidl/\S+)`.*\| `(tests/[^`]+)`.*\|$", page.split("\n## ")[1])
+    planted = {(fault["file"], test) for fault in FAULTS.values() for test in fault["tests"]}
+    assert len(rows) > 10 and set(rows) <= planted

@@ -1,10 +1,12 @@
 """The tests of `make test`: the core tests of these subjects, without PyTorch or SLURM."""
 
-# Folders and files below tests/
+# Folders, files and functions below tests/
 SUBJECTS = {
     "shards": """
         unit/data/schema unit/data/storage unit/data/test_dataset.py
         unit/data/loading/test_loader.py unit/data/loading/test_sampler.py
+        unit/data/loading/test_drawn_epochs.py unit/data/loading/test_members.py
+        unit/data/loading/test_poisson.py unit/data/loading/test_dealing.py
         unit/data/prepare/test_parts.py unit/data/prepare/test_writer_direct.py
         ranks/data/test_commits.py ranks/data/test_shard_writer.py ranks/data/test_sharding.py
         """,
@@ -12,12 +14,17 @@ SUBJECTS = {
         unit/backend unit/nn/test_layers.py unit/nn/test_gradients.py unit/optim
         """,
     "the ring and the other collectives": """
-        unit/collectives/test_algorithms.py
+        unit/collectives/test_algorithms.py unit/collectives/test_schedules.py
+        unit/collectives/test_operations.py
         ranks/collectives/test_collectives.py ranks/collectives/test_mpi_calls.py
         ranks/collectives/test_pieces.py
         """,
     "examples/minimal": "jobs/manual/test_minimal.py",
-    "checkpoints, and a killed and resumed job": "unit/checkpoint jobs/training/test_train.py",
+    "checkpoints, and a killed and resumed job": """
+        unit/checkpoint jobs/training/test_train.py unit/train/test_drawn_runs.py
+        unit/fleet/test_state.py::test_a_drawn_loop unit/fleet/test_state.py::test_a_kill_at_any
+        ranks/state/test_snapshot.py ranks/state/test_reading_together.py
+        """,
     "strategies": """
         unit/sync/test_compressed.py ranks/strategies/test_strategies.py
         ranks/strategies/test_guarantees.py ranks/strategies/test_fleet.py
@@ -34,6 +41,8 @@ SUBJECTS = {
 LEFT_OUT = """
     unit/backend/test_torch_ops.py
     ranks/collectives/test_secure_ranks.py::test_tensors_do_not_bypass_the_encryption
+    unit/collectives/test_operations.py::test_calls_are_compared_as_documented
+    unit/collectives/test_operations.py::test_only_plain_sums_of_tensors_skip_the_checks
     unit/optim/test_optimizers.py::test_lbfgs_takes_the_steps_of_pytorch
     unit/optim/test_schedules.py
     """
@@ -43,4 +52,6 @@ def is_short(nodeid):
     """Return whether a test, or the path of a test file, belongs to `make test`."""
     name = nodeid.removeprefix("tests/")
     chosen = tuple(" ".join(SUBJECTS.values()).split())
+    if "::" not in name:
+        chosen = tuple(entry.partition("::")[0] for entry in chosen)
     return name.startswith(chosen) and not name.startswith(tuple(LEFT_OUT.split()))

@@ -179,6 +179,15 @@ def test_the_other_collectives(context: Any) -> None:
     group.free()
 
 
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "native"])
+def test_a_strided_array_gets_its_sum(context, algorithm):
+    parts = np.random.default_rng(0).integers(99, size=(context.size, 4, 6))
+    array, expected = parts[context.rank].copy(), parts[context.rank].copy()
+    expected[:, ::2] = parts.sum(axis=0)[:, ::2]
+    all_reduce(array[:, ::2], comm=context, algorithm=algorithm)
+    np.testing.assert_array_equal(array, expected)
+
+
 def test_send_and_receive(context: Any) -> None:
     for dtype in (np.float32, ml_dtypes.bfloat16):
         if context.rank == 0:

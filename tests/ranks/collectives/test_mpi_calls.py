@@ -68,6 +68,20 @@ def test_native_calls_allreduce_once(group):
         assert calls == {"Allreduce": 1}
 
 
+@pytest.mark.parametrize(("algorithm", "piece"), [("ring", 0), ("ring", tcp.PIECE), ("native", 0)])
+def test_each_loop_gives_the_result_of_numpy(group, algorithm, piece):
+    """The lengths select the loops in the table of execute.py; each second call is repeated."""
+    group.piece = piece
+    for length in (1, 2, 301, 5003, 70_001):
+        for op, dtype in (("sum", "f4"), ("mean", "f8"), ("max", "i4"), ("min", "f2")):
+            for seed in range(2):
+                rng = np.random.default_rng([seed, length])
+                parts = rng.integers(-99, 99, (group.size, length)).astype(dtype)
+                buffer = parts[group.rank].copy()
+                all_reduce(buffer, comm=group, op=op, algorithm=algorithm)
+                assert np.array_equal(buffer, getattr(np, op)(parts, axis=0)), (length, op)
+
+
 @pytest.mark.parametrize("piece", [0, tcp.PIECE])
 @pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16])
 def test_the_ring_of_auto_is_nonblocking_with_the_same_bits(group, monkeypatch, piece, dtype):

@@ -72,6 +72,8 @@ def read_arrays(path):
         return {name: file[name][()] for name in file}
 
 
+@pytest.mark.core("h5-data/table", "csv-table.csv")
+@pytest.mark.ci
 @pytest.mark.parametrize("data", ["table.csv", "data/table"])
 @pytest.mark.parametrize("suffix", ["h5", "npz", "csv", "jsonl"])
 def test_predictions_have_the_order_of_their_inputs(run_twice, context, data, suffix):
@@ -88,6 +90,8 @@ def test_predictions_have_the_order_of_their_inputs(run_twice, context, data, su
     np.testing.assert_allclose(arrays["probability"], mpidl.load_model("table")(x), atol=1e-5)
 
 
+@pytest.mark.core("tensor")
+@pytest.mark.ci
 @pytest.mark.parametrize("axis", ["tensor", "sequence", "pipeline"])
 def test_outputs_of_a_divided_model(run_twice, context, axis):
     line = "predict field data/field --out {}.npz --batch-size 4 --overwrite"

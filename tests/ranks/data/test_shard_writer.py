@@ -66,6 +66,8 @@ def test_the_dataset_has_the_samples_of_all_ranks(seed, layout, folder, context,
     assert fields["label"].classes == 3
 
 
+@pytest.mark.core("batch0-False-False", "batch4-True-True", "None-True-False")
+@pytest.mark.ci
 @pytest.mark.ci(on="ranks2")
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("follows_good", [False, True])

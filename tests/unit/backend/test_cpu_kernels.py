@@ -11,7 +11,6 @@ from tests.unit.backend.drawn_operations import (
     OPERATIONS,
     check_operation,
     draw_geometry,
-    run_operation,
 )
 from tests.unit.backend.exact_activations import KINDS, check_activation
 
@@ -55,13 +54,6 @@ def test_every_instruction_set(name, level, monkeypatch):
     select_level(level, monkeypatch)
     for seed in range(10, 22):
         check_operation(NumpyOps(), name, (np.float32, np.float32, np.float64)[seed % 3], seed)
-
-
-@pytest.mark.parametrize("name", OPERATIONS)
-def test_the_thread_count_changes_no_bit(name):
-    for seed in range(30, 35):
-        one, three = (run_operation(NumpyOps(count), name, np.float32, seed) for count in (1, 3))
-        assert all(np.array_equal(a, b) for a, b in zip(one, three, strict=True)), seed
 
 
 @pytest.mark.parametrize("channels", [(3, 20, 1), (40, 40, 1), (1, 1, 40), (4, 4, 9)])

@@ -7,6 +7,7 @@ import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -191,7 +192,8 @@ def test_rows_go_to_their_places(
     rows = SealedRows(sealed, use_c=compiled)
     out = np.full((len(wanted) + 3, data.shape[1]), 7, np.uint8)
     place = np.random.default_rng(seed).permutation(len(out))[: len(wanted)]
-    rows.read_rows(ranges, offsets, out, place, chunk_rows=chunk, threads=threads)
+    with mock.patch("mpidl.data.storage.native.THREAD_BYTES", 1):  # so that threads take part
+        rows.read_rows(ranges, offsets, out, place, chunk_rows=chunk, threads=threads)
     np.testing.assert_array_equal(out[place], wanted)
     assert (np.delete(out, place, axis=0) == 7).all()
     out = np.empty(wanted.shape, np.uint8)

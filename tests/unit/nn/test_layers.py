@@ -78,6 +78,24 @@ def test_every_layer_is_exported_and_checked() -> None:
     assert layers - {Layer} == defined == checked
 
 
+@pytest.mark.parametrize("options", [{}, {"relu": True}, {"activation": "tanh", "bias": False}])
+def test_a_dense_layer_computes_its_formula(ops, options, rng):
+    model = Model([Dense(5, **options)], (3, 7), ops)
+    parameters = model.parameters
+    ops.assign(parameters.values, ops.to_device(rng.standard_normal(parameters.length, np.float32)))
+    x = rng.standard_normal((4, 3, 7), np.float32)
+    expected = x @ ops.to_host(parameters.value("dense1.weight"))
+    if "bias" in options:
+        expected = np.tanh(expected)
+    else:
+        expected += ops.to_host(parameters.value("dense1.bias"))
+    if "relu" in options:
+        expected = np.maximum(expected, 0)
+    for train in (False, True):
+        actual = ops.to_host(model.forward(ops.to_device(x), train=train)[0])
+        np.testing.assert_allclose(actual, expected, atol=1e-5)
+
+
 def test_kinds_are_the_names_of_the_classes() -> None:
     """Parameter names in checkpoints: one word for one thing."""
     exported = [getattr(mpidl.nn, name) for name in mpidl.nn.__all__]

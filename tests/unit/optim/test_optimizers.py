@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.nn import Dense, Model
-from mpidl.optim import LAMB, LARS, LBFGS, OPTIMIZERS, Adam, AdamW, clip_by_global_norm
+from mpidl.optim import LAMB, LARS, LBFGS, OPTIMIZERS, SGD, Adam, AdamW, clip_by_global_norm
 
 
 def model_of(ops: Any) -> Model:
@@ -36,6 +36,10 @@ def reference(
     lr: float,
     weight: bool,
 ) -> np.ndarray:
+    if name in ("sgd", "nesterov"):
+        grad = g + 0.1 * p
+        state[0] = 0.8 * state[0] + grad
+        return p - lr * (grad + 0.8 * state[0] if name == "nesterov" else state[0])
     if name == "lars":
         ratio = (
             0.02 * np.linalg.norm(p) / (np.linalg.norm(g) + 0.1 * np.linalg.norm(p))
@@ -52,11 +56,14 @@ def reference(
     return p - lr * step
 
 
-@pytest.mark.parametrize("name", ["adam", "adamw", "lars", "lamb"])
+@pytest.mark.parametrize("name", ["sgd", "nesterov", "adam", "adamw", "lars", "lamb"])
 def test_optimizers_do_what_their_papers_say(ops: Any, name: str, rng: np.random.Generator) -> None:
     model = model_of(ops)
     moments: Any = {"beta1": 0.9, "beta2": 0.99, "eps": 1e-3, "weight_decay": 0.1}
+    sgd = {"momentum": 0.8, "weight_decay": 0.1}
     made: Any = {
+        "sgd": lambda: SGD(model.parameters, ops, **sgd),
+        "nesterov": lambda: SGD(model.parameters, ops, nesterov=True, **sgd),
         "adam": lambda: Adam(model.parameters, ops, **moments),
         "adamw": lambda: AdamW(model.parameters, ops, **moments),
         "lars": lambda: LARS(model.parameters, ops, weight_decay=0.1, trust=0.02),

@@ -47,7 +47,7 @@ def compare_random_ranges(reader, expected, rng):
     assert (np.delete(out, place, axis=0) == 5).all()
 
 
-@pytest.mark.ci("c-0")
+@pytest.mark.core("c-0")
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 500, 25))
 def test_generated_files_equal_h5py(tmp_path, either_kernels, first):
