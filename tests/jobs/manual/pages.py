@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -33,7 +33,6 @@ PAGES = [
     ),
 ]
 MARKER = re.compile(r"<!-- not tested:\s+(\S.*?)\s*-->\s*", re.DOTALL)
-NUMBER = r"-?\d[\d,]*(?:\.\d+)?(?:e[-+]?\d+)?"
 
 
 @dataclass(frozen=True)
@@ -99,7 +98,7 @@ def checks(page: str, **excerpts: str) -> Callable[[Any], Any]:
     return decorate
 
 
-def shows(page: str, *excerpts: str) -> Callable[[Any], Any]:
+def shows(page: str, *excerpts: str, varying: Sequence[str] = ()) -> Callable[[Any], Any]:
     """Declare blocks of output, which the commands of a test's `terminal` must print."""
 
     def decorate(test: Any) -> Any:
@@ -108,28 +107,10 @@ def shows(page: str, *excerpts: str) -> Callable[[Any], Any]:
             test(**arguments)
             terminal = arguments["terminal"]
             for excerpt in excerpts:
-                terminal.assert_shown(find_block(page, excerpt), terminal.transcript)
+                terminal.assert_shown(find_block(page, excerpt), terminal.transcript, *varying)
 
         declared = [(page, excerpt) for excerpt in excerpts]
         run.__dict__["blocks"] = [*getattr(test, "blocks", ()), *declared]
         return run
 
     return decorate
-
-
-def output_pattern(shown: str) -> str:
-    """Turn output shown in a page into a regular expression.
-
-    Numbers and line breaks may differ. `...` stands for any text, and `node17` for any host name.
-    """
-    literal = re.split(rf"(\s*\.\.\.\s*|node\d+|\s+|{NUMBER}(?<!,))", shown.strip())
-    for index, part in enumerate(literal):
-        if index % 2 == 0:
-            literal[index] = re.escape(part)
-        elif "..." in part:
-            literal[index] = r"(?s:.*?)"
-        elif part.startswith("node"):
-            literal[index] = r"[\w.-]+"
-        else:
-            literal[index] = r"\s+" if part.isspace() else NUMBER
-    return "".join(literal)

@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 
 from tests.jobs.helpers import FRESH, POOLS, STARTUP, Job, environment, wait_until
-from tests.jobs.manual.pages import Block, output_pattern
+from tests.jobs.manual.pages import Block
+from tests.jobs.manual.shown import find_difference
 from tests.support.mock_commands import executable
 
 TIME_LIMIT = 390  # seconds per block
@@ -160,9 +161,13 @@ class Terminal:
         self.save("script.py", *sources)
         return self.run(f"mpirun -n {ranks} python script.py" if ranks else "python script.py")
 
-    def assert_shown(self, block: Block, output: str) -> None:
-        """Assert that `output` contains the output that a page shows, apart from its numbers."""
-        assert re.search(output_pattern(self.text(block)), output), f"{block}:\n{block.text}"
+    def assert_shown(self, block: Block, output: str, *varying: str) -> None:
+        """Assert that `output` contains the output that a page shows; see `shown.py`."""
+        difference = find_difference(self.text(block), output, varying)
+        Path(f"/tmp/shown/{Path(block.page).stem}-{block.line}.json").write_text(
+            json.dumps([block.page, block.text, output, varying])
+        )
+        assert not difference, f"{block}: {difference}"
 
     def prepare(self, *commands: str) -> dict[str, Any]:
         """Run mpidl commands that a page presupposes, and return the last one's JSON result.

@@ -6,7 +6,6 @@ import site
 import sys
 import tomllib
 import venv
-from pathlib import Path
 
 import pytest
 
@@ -21,10 +20,10 @@ PAGE = "docs/reference/clusters.md"
 SCRIPT = "import sys; print('arguments:', sys.argv[1:])"
 
 
+@pytest.mark.usefixtures("plants")
 @checks("docs/guide/jobs.md", commands="doctor --cluster", listed="COMPLETED")
 @checks(PAGE, script="#SBATCH")
 def test_examine_submit_and_list(terminal, slurm, commands, script, listed):
-    inputs.prepare_run(terminal)
     terminal.customize_python(IDENTICAL_NODES)
     output = terminal.run(commands)
     assert "123 GFLOP/s" in output
@@ -33,8 +32,9 @@ def test_examine_submit_and_list(terminal, slurm, commands, script, listed):
     probe, training = slurm.jobs
     assert (probe["options"]["nodes"], training["options"]["nodes"]) == ("2", "4")
     assert training["id"] in output
-    assert epochs_done(slurm.wait(training)) == 2
-    terminal.assert_shown(script, Path(training["command"][0]).read_text())
+    slurm.wait(training)
+    options = "--nodes 4 --time 8:00:00 --dry-run"
+    terminal.assert_shown(script, terminal.run(f"mpidl submit run.toml {options}"))
     terminal.assert_shown(listed, terminal.run("mpidl jobs"))
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import re
 from pathlib import Path
 
 import pytest
@@ -13,10 +12,10 @@ from tests.jobs.manual.pages import (
     Block,
     checks,
     find_block,
-    output_pattern,
     parse_blocks,
     read_blocks,
 )
+from tests.jobs.manual.shown import find_difference
 from tests.jobs.manual.terminal import Terminal
 from tests.paths import ROOT
 
@@ -60,10 +59,31 @@ def test_parser_finds_indented_nested_and_marked_blocks() -> None:
     assert blocks == [("indented\n", ""), ("marked\n", "needs a GPU"), ("nested\n", "")]
 
 
-def test_shown_output_may_differ_only_in_numbers_and_line_breaks() -> None:
-    pattern = output_pattern("epoch 3/3: loss 0.25, on\n10,000 samples ... done")
-    assert re.search(pattern, "epoch 1/12: loss 1e-05, on 64 samples;\nall done")
-    assert not re.search(pattern, "epoch 1/12: error 0.25, on 64 samples; done")
+@pytest.mark.parametrize(
+    ("shown", "output", "agrees"),
+    [
+        (
+            "loss 0.25, on\n10,000 samples ... done",
+            "loss 0.257, on 10,000 samples;\nall done",
+            True,
+        ),
+        ("epoch 3: loss 0.25", "epoch 2: loss 0.25\nepoch 3: loss 0.25", True),
+        ("job 4711 on node7 after 0.57 s", "job 3 on login after 12 s", True),
+        ("macro f1 1, loss 0.0000", "macro f1 0.998, loss 3.1e-05", True),
+        ("loss 0.25", "error 0.25", False),
+        ("loss 0.25", "loss 0.27", False),
+        ("loss 5.3e-05", "loss 5.3e-04", False),
+        ("r2 0.9966", "r2 0.97", False),
+        ("accuracy 97.00 %", "accuracy 95.50 %", False),
+        ("151,225 parameters", "151,226 parameters", False),
+        ("225 parameters", "151,225 parameters", False),
+        ("40 steps", "140 steps", False),
+        ("step 40", "step 400", False),
+        ("first ... second", "second, first", False),
+    ],
+)
+def test_shown_counts_are_exact_and_results_are_close(shown, output, agrees) -> None:
+    assert (not find_difference(shown, output)) == agrees
 
 
 def test_declared_block_must_be_used(terminal: Terminal) -> None:

@@ -12,8 +12,9 @@ import pytest
 from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone, shrink
-from tests.jobs.manual.pages import checks, find_block
+from tests.jobs.manual.pages import checks, find_block, shows
 from tests.support.manual.first_run import PAGE, SMALLEST, final
+from tests.support.manual.minimal import use_real_images
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +27,7 @@ def clone(terminal):
 def test_make_train_and_compare(terminal, train, shown, same, compare):
     terminal.draw_curves()
     command = terminal.text(train).splitlines()[0]  # without `make test`
-    terminal.assert_shown(shown, terminal.run(command))
+    terminal.assert_shown(shown, terminal.run(command), r"accuracy \S+|step \d+")  # on tiny data
     assert terminal.text(same).split() == train.text.partition("#")[0].split()
     for name in ("checkpoints/best.h5", "metrics.jsonl", "config.json", "training.png"):
         assert (terminal.folder / "runs/fashion-cnn" / name).is_file()
@@ -35,6 +36,14 @@ def test_make_train_and_compare(terminal, train, shown, same, compare):
     terminal.run_pooled(compare)
     report = (terminal.folder / "report.html").read_text()
     assert "fashion-cnn" in report and "fashion-slow" in report
+
+
+@pytest.mark.slow
+@shows("README.md", "curves: runs/fashion-cnn/training.png; report:")
+def test_make_train_on_the_real_images(terminal):
+    use_real_images(terminal)
+    terminal.draw_curves()
+    terminal.run("make train")
 
 
 @pytest.mark.slow

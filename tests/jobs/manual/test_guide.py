@@ -23,15 +23,6 @@ STAGES = ("0 wrote", "0 reads", "0 computes", "0 has the sum")
 KILLED = 128 + 9
 
 
-@pytest.fixture
-def plants(terminal):
-    """Write the dataset and the run.toml of chapter 7, with fewer epochs."""
-    terminal.save("make_data.py", find_block(DATA, "columns = 2"))
-    terminal.run_pooled(find_block(DATA, "look plants.csv").text.partition("mpirun")[0])
-    settings = (terminal.folder / "run.toml").read_text()
-    terminal.save("run.toml", re.sub(r"(?m)^epochs = \d+", "epochs = 3", settings))
-
-
 @pytest.mark.slow
 @checks(INSTALL, command="mpidl doctor", shown="C kernels")
 def test_doctor(terminal, command, shown):

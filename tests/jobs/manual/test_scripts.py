@@ -21,13 +21,14 @@ elif os.environ["RANK"] == "0":
 
 
 @pytest.mark.slow
-@shows(START, "epoch 7:", "passed", "submitted:")
+@shows(START, "passed", "submitted:")
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 @checks(START, script="def train_epoch", launch="mpidl launch", state="State(")
 @checks(START, check="mpidl check", submit="mpidl submit train.py --nodes 2\nmpidl jobs\n")
-def test_first_script(terminal, slurm, script, launch, state, check, submit):
+@checks(START, losses="epoch 7:")
+def test_first_script(terminal, slurm, script, launch, state, check, submit, losses):
     terminal.save("train.py", script)
-    assert "epoch 7:" in terminal.run(launch)
+    terminal.assert_shown(losses, 2 * terminal.run(launch))  # either rank may print first
     assert (terminal.folder / "runs/first/report.html").is_file()
 
     terminal.save("train.py", *script.text.splitlines()[:-2], state)

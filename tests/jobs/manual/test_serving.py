@@ -160,7 +160,7 @@ def test_batch_job(terminal, slurm, job, tunnel, on_node):
     labels = np.load(terminal.folder / "out.npz")["label"]
     np.testing.assert_array_equal(labels, expected_labels(terminal))
     log = (terminal.folder / "serve-4711.out").read_text()
-    terminal.assert_shown(tunnel, log)
+    terminal.assert_shown(tunnel, log, r"\d{5}")  # any free ports
     assert "label,probability_0" in terminal.run(on_node)
 
 

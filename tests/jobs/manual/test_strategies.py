@@ -20,6 +20,8 @@ from tests.support.hosts import Hosts
 
 pytestmark = pytest.mark.slow
 PAGE = "docs/guide/strategies.md"
+# These results depend on the order in which the ranks happen to run.
+ASYNCHRONOUS = r": accuracy \S+", r"(hogwild|async_gossip): validation accuracy \S+"
 LOOP = "optimizer.iterate_epochs("
 IN_STEP = "        outputs, backward ="
 # The first worker that reaches a step gets a signal: train.py STRATEGY [SIGNAL STEP]
@@ -153,7 +155,7 @@ def test_a_loop_without_should_stop_ends_on_sigterm(tmp_path):
     assert not (tmp_path / "saved.h5").exists()
 
 
-@shows(PAGE, "epoch 10: accuracy", "others keep")
+@shows(PAGE, "epoch 10: accuracy", "others keep", varying=ASYNCHRONOUS)
 @checks(PAGE, data="make_data.py", loop=LOOP, train="-n 3 python", compare="mpidl compare")
 def test_the_chapter(terminal, data, loop, train, compare):
     pytest.importorskip("sklearn")

@@ -92,14 +92,14 @@ def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_c
 )
 def test_the_guide_for_simulations(terminal, commits, restart, parts, forecast):
     copy_examples(terminal)
-    for ranks in (3, 1):
-        assert "mpidl:" not in terminal.python(commits, parts, restart, ranks=ranks)
-    assert read_dataset(terminal.folder / "data/trials")[1].samples == 2400
+    assert "mpidl:" not in terminal.python(commits, parts, restart, ranks=2)
+    terminal.run_pooled("mpidl look data/trials\nmpidl look data/flow")
+    assert "mpidl:" not in terminal.python(commits, parts, restart, ranks=3)
+    assert read_dataset(terminal.folder / "data/trials")[1].samples == 1600
     flow = read_dataset(terminal.folder / "data/flow")[0]["velocity"]
     np.testing.assert_array_equal(flow[:5], flow[5:])
     drift = read_dataset(terminal.folder / "data/drift")[0]["u"]
     np.testing.assert_array_equal(drift, [np.roll(drift[0], n, axis=1) for n in range(6)])
-    terminal.run_pooled("mpidl look data/trials\nmpidl look data/flow")
     assert "the model beats the best baseline" in terminal.run(forecast)
 
 

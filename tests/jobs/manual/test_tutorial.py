@@ -15,6 +15,7 @@ from tests.support.cluster.slurm import local_slurm, until, wait_until_dequeued
 
 PAGE = "docs/guide/tutorial.md"
 PORT = 16917  # the section of the other SLURM tests may run at the same time
+MOMENTS = r"step[ -]\d+", r"epoch \d+"  # at which the reader looks, and sends the signal
 # The submitted run waits for its signal, so that it cannot end before it
 PAUSE = f"""
 if sys.orig_argv[1].endswith("/mpidl") and "--auto-resume" in sys.orig_argv:
@@ -60,16 +61,14 @@ def test_from_login_to_results(
     terminal.assert_shown(tried, terminal.run(trial))
     terminal.assert_shown(examined, terminal.run(doctor))
 
-    settings = (folder / "run.toml").read_text()
-    terminal.save("run.toml", re.sub(r"(?m)^epochs = \d+", "epochs = 2", settings))
     output = terminal.run(submit)
     terminal.assert_shown(submitted, output)
     job = re.search(r"submitted: job (\d+)", output)[1]
     until((folder / "paused").exists, "the job trains")
-    terminal.assert_shown(status, terminal.run(jobs))
+    terminal.assert_shown(status, terminal.run(jobs), *MOMENTS)
     terminal.run(terminal.text(warn).replace("4711", job))
     wait_until_dequeued(terminal.env, job)
-    terminal.assert_shown(log, (folder / f"run-{job}.out").read_text())
+    terminal.assert_shown(log, (folder / f"run-{job}.out").read_text(), *MOMENTS)
     assert "done" in terminal.run(jobs)
     terminal.run("mpirun -n 2 mpidl train run.toml --set train.output=runs/whole")
     assert np.array_equal(final_weights(folder / "runs/flow"), final_weights(folder / "runs/whole"))

@@ -7,11 +7,15 @@ import subprocess
 import numpy as np
 import pytest
 
-from tests.jobs.helpers import LIMIT, environment, has_line, require
+from tests.jobs.helpers import LIMIT, environment, require
+from tests.jobs.manual.shown import find_difference
 from tests.paths import ROOT
 from tests.support.hosts import LOGIN, Hosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT + 100)]
+
+# The scores of asynchronous training decide which checkpoints are written.
+ASYNCHRONOUS = r"accuracy \S+", r"step-\d+", r"\d+ record"
 
 
 @pytest.fixture
@@ -38,7 +42,8 @@ def check_results(folder, output):
     assert "all messages encrypted" in output and "warning" not in output, output
     readme = (folder / "README.md").read_text()
     for line in "".join(re.findall(r"```console\n(.*?)```", readme, re.DOTALL)).splitlines():
-        assert has_line(output, *re.split(r" ?\.\.\.|\d+", line)), f"{line}\n{output}"
+        differences = [find_difference(line, each, ASYNCHRONOUS) for each in output.splitlines()]
+        assert not all(differences), f"{line}\n{output}"
     files = [*work.rglob("*.h5")]
     assert files and not any(b"\x89HDF" in file.read_bytes() for file in files)
     assert not [*(folder / "account").rglob("*.pem")]
