@@ -66,14 +66,13 @@ def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
     sparse_earlier = select(modules, earlier, only="hogwild")
     built_in = select(tables["train-step"], "speedup")
     small = select(tables["surrogates"], "speedup over PyTorch", only="step.*float32")
-    native = select(tables["solver-calls"], "speedup", only="march=native")
-    portable = select(tables["solver-calls"], "speedup", only="-O2")
+    exported = select(tables["solver-calls"], "speedup", only="-O2")
     return [
         Claim("training a PyTorch module", "pytorch-modules", "DDP", dense, dense_earlier),
         Claim("a built-in model", "built-in-models", "DDP", built_in, []),
         Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse, sparse_earlier),
         Claim("small float32 surrogates", "scientists-models", "PyTorch", small),
-        Claim("calling an exported MLP", "calls-from-a-solver", "ONNX Runtime", native, portable),
+        Claim("calling an exported MLP", "calls-from-a-solver", "ONNX Runtime", exported),
     ]
 
 

@@ -19,9 +19,13 @@ mpirun -n 2 mpidl train radiation.toml --set train.precision=float64 --set sync.
 
 echo "== 3. The model returns to the solver"
 mpidl export runs/radiation net.c
-cc -O3 -march=native -c net.c
+cc -O2 -c net.c
 mpif90 -O3 -DSURROGATE net_mod.f90 solver.F90 net.o -o fast_solver
 
 echo "== 4. A new case: with the spectrum, then with the surrogate"
 "${solve[@]}" ./solver 2100
 "${solve[@]}" ./fast_solver 2100
+
+echo "== 5. A case that begins outside the training range"
+"${solve[@]}" ./solver 4000
+"${solve[@]}" ./fast_solver 4000

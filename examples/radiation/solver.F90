@@ -2,7 +2,8 @@
 ! line. Radiation is stiff, so each cell takes an implicit step with Newton's method.
 !
 ! Usage: solver PEAK, the highest initial temperature in K. The plain program sums the emission over
-! the spectrum, and records it. With -DSURROGATE, it calls the exported network instead.
+! the spectrum, and records it. With -DSURROGATE, it calls the exported network instead, except
+! outside the network's training range.
 program solver
   use mpi_f08
 #ifdef SURROGATE
@@ -15,7 +16,7 @@ program solver
   real(8), parameter :: cooling = 2d-4 ! time step / heat capacity, in K per W/m2
   real(8), allocatable :: position(:), kelvin(:), soot(:), emission(:)
   real(8) :: peak, total, seconds
-  integer :: rank, ranks, first, n, i, step, iterations
+  integer :: rank, ranks, first, n, i, step, iterations, exact
   character(32) :: argument
 
   call MPI_Init()
@@ -34,6 +35,7 @@ program solver
   soot(:) = 1.1d0 + cos(14 * position + 1) ! the optical depth at 1 micrometer
 
   iterations = 0
+  exact = 0 ! the solves that have used the sum
   seconds = MPI_Wtime()
   do step = 1, steps
     call exchange_halo()
@@ -49,8 +51,10 @@ program solver
 
   call MPI_Allreduce(sum(kelvin(1:n)), total, 1, MPI_DOUBLE_PRECISION, MPI_SUM, MPI_COMM_WORLD)
   call MPI_Allreduce(MPI_IN_PLACE, iterations, 1, MPI_INTEGER, MPI_MAX, MPI_COMM_WORLD)
-  if (rank == 0) print "(a, f0.2, a, i0, a, f6.2, a)", "mean temperature ", total / cells, &
-    " K, at most ", iterations, " Newton iterations,", seconds, " s"
+  call MPI_Allreduce(MPI_IN_PLACE, exact, 1, MPI_INTEGER, MPI_SUM, MPI_COMM_WORLD)
+  if (rank == 0) print "(a, f0.2, a, i0, a, f6.2, a, i0, a)", "mean temperature ", total / cells, &
+    " K, at most ", iterations, " Newton iterations,", seconds, " s, ", &
+    nint(1d2 * exact / (cells * steps)), " % exact"
   call MPI_Finalize()
 
 contains
@@ -72,29 +76,49 @@ contains
     real(8), intent(out) :: q
     real(8) :: old, residual, dq_dt
     integer :: k
+    logical :: is_exact
     old = t
+    is_exact = .false.
     do k = 0, 20
-      call radiate(t, depth, q, dq_dt)
+      call radiate(t, depth, is_exact, q, dq_dt)
       residual = t + cooling * q - old
       iterations = max(iterations, k)
-      if (abs(residual) < 1d-12 * old) return
+      if (abs(residual) < 1d-12 * old) then
+        if (is_exact) exact = exact + 1
+        return
+      end if
       t = t - residual / (1 + cooling * dq_dt)
     end do
     error stop "Newton's method has not converged"
   end subroutine
 
   ! Compute the emission q in W/m2, and its derivative with respect to the temperature.
-  subroutine radiate(t, depth, q, dq_dt)
+  ! Once is_exact is set, it stays set for the rest of a solve. The network and the sum differ a
+  ! little, so Newton's method could otherwise jump between them at the limit of the range.
+  subroutine radiate(t, depth, is_exact, q, dq_dt)
     real(8), intent(in) :: t, depth
+    logical, intent(inout) :: is_exact
     real(8), intent(out) :: q, dq_dt
 #ifdef SURROGATE
     real(8) :: x(NET_INPUTS), y(NET_OUTPUTS), jacobian(NET_OUTPUTS, NET_INPUTS)
     x(NET_IN_TEMPERATURE) = t
     x(NET_IN_SOOT) = depth
-    call net_jacobian(1, x, y, jacobian)
-    q = y(NET_OUT_EMISSION)
-    dq_dt = jacobian(NET_OUT_EMISSION, NET_IN_TEMPERATURE)
+    if (any(x < net_training_min .or. x > net_training_max)) is_exact = .true.
+    if (.not. is_exact) then
+      call net_jacobian(1, x, y, jacobian)
+      q = y(NET_OUT_EMISSION)
+      dq_dt = jacobian(NET_OUT_EMISSION, NET_IN_TEMPERATURE)
+      return
+    end if
 #else
+    is_exact = .true.
+#endif
+    call sum_spectrum(t, depth, q, dq_dt)
+  end subroutine
+
+  subroutine sum_spectrum(t, depth, q, dq_dt)
+    real(8), intent(in) :: t, depth
+    real(8), intent(out) :: q, dq_dt
     real(8), parameter :: c1 = 3.741772d8, c2 = 14387.77d0 ! of Planck's law, for micrometers
     real(8), parameter :: width = 0.004d0 ! of a band, in waves per micrometer
     real(8) :: waves, boltzmann, band
@@ -108,7 +132,6 @@ contains
       q = q + band
       dq_dt = dq_dt + band * c2 * waves / t**2 / (1 - boltzmann)
     end do
-#endif
   end subroutine
 
 #ifndef SURROGATE

@@ -72,7 +72,10 @@ def save_model(
     """
     if not isinstance(model, Model):
         what = f"the second argument must be an mpidl.nn.Model, got a {type(model).__name__}"
-        remedy = "call save_model(path, model); for a PyTorch module, mpidl.torch.save_model"
+        remedy = (
+            "call save_model(path, model); for a PyTorch module, use mpidl.torch.save_model, or "
+            "for a C export save_model(path, mpidl.nn.from_torch(module, shape))"
+        )
         raise ConfigError(what, where="save_model", remedy=remedy)
     file = Path(expand_path(str(path), "path"))
     describer = ModelDescriber(model, loss, normalization)

@@ -68,7 +68,9 @@ class LoadedModule(LoadedModel):
         if context.is_root and pooling and not self.options.pooling:
             logger.notice(f"embeddings of {name}: {pooling} (see --pooling)")
         if context.is_root and source.code and not source.weights:
-            logger.notice(f"{name} has the weights that its constructor sets (see --weights)")
+            logger.notice(
+                f"{name} has the weights that its constructor sets (see --weights of mpidl predict)"
+            )
 
     def _open(self) -> Any:
         return self.placement.open_module(self._source, self.options, self.config.model, self.ops)

@@ -448,13 +448,3 @@ def sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:
 
 def verify_signature(file: Path) -> AbstractContextManager[None]:
     return DataAccess.of_site().file(file)
-
-
-def custom_step_error(action: str, path: Path) -> ConfigError:
-    """Return the error for an action that needs a model with fixed input arrays."""
-    return ConfigError(
-        f"cannot {action} a module with training_step: its inputs have no fixed form",
-        file=path,
-        remedy="use 'mpidl predict', or get the module with mpidl.load(RUN).module, or "
-        "its weights with 'mpidl export RUN weights.safetensors'",
-    )

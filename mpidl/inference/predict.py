@@ -27,7 +27,8 @@ from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import Engine, MakeDecoder
 from mpidl.generation.text import Coder, model_eos_tokens
 from mpidl.inference.any_model import open_loaded_model
-from mpidl.inference.loaded import LoadedModel, Replicated, custom_step_error
+from mpidl.inference.custom.refusal import custom_step_error
+from mpidl.inference.loaded import LoadedModel, Replicated
 from mpidl.inference.source import ModelOptions
 from mpidl.modeling.build import build_loss
 from mpidl.modeling.datasets import open_collate
@@ -189,7 +190,7 @@ class Predictor:
             ConfigError: The model has a custom step.
         """
         if self.is_custom:
-            raise custom_step_error(action, self.path)
+            raise custom_step_error(action, self.loaded)
 
     def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         """Rebuild the model for samples of another grid size, keeping its parameters.

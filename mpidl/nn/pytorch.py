@@ -39,8 +39,12 @@ def from_torch(
     - `dropout`, `dropout2d` and stochastic depth
 
     The module must not use hooks, an `autograd.Function`, `no_grad`, or normalization layers
-    without weights. Its weights must not be frozen, computed or shared, except between an embedding
-    and the output layer. Wrap a transformers model in a module that returns its logits.
+    without weights. Its weights must not be computed or shared, except between an embedding and the
+    output layer. Wrap a transformers model in a module that returns its logits.
+
+    The model computes in float64 if all parameters of the module are float64, and otherwise in
+    float32. Frozen weights stay frozen, and unused parameters are omitted. After
+    `mpidl.save_model`, `mpidl export` writes an MLP as C source.
 
     Args:
         module: A `torch.nn.Module` with one output; it is not changed.
@@ -63,18 +67,14 @@ def from_torch(
         (2,)
     """
     load_extra("torch", "from_torch")
-    from mpidl.nn.torch.convert.check import check_agreement
-    from mpidl.nn.torch.convert.conversion import Conversion, make_model
-    from mpidl.nn.torch.convert.weights import ConvertedWeights
+    from mpidl.nn.torch.convert.model import convert_with_weights
 
-    title = type(module).__name__
     whole, arguments = _inputs(shape)
     rows = None if samples is None else _pack_samples(samples, shape)
-    conversion = Conversion(module, whole, title, synchronized=synchronized, arguments=arguments)
-    check_agreement(conversion, module, whole, title, rows)
-    converted, origins = conversion.make(), conversion.make().sources(whole)
-    converted.name_by(ConvertedWeights(module, conversion.arguments, origins))
-    return make_model(converted, module, whole, create_ops() if ops is None else ops)
+    ops = create_ops() if ops is None else ops
+    return convert_with_weights(
+        module, whole, ops, arguments, synchronized=synchronized, samples=rows
+    )
 
 
 def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int]]) -> Any:
@@ -131,7 +131,7 @@ def to_torch(
 
     title = type(module).__name__
     whole, arguments = _inputs(model.input_shape if shape is None else shape)
-    conversion = Conversion(module, whole, title, arguments=arguments, check=False)
+    conversion = Conversion(module, whole, title, arguments=arguments, check=False, strict=False)
     sources = conversion.make().sources(whole)
     names = [*model.parameters.slots, *model.parameters.state_slots]
     if set(names) != set(sources):

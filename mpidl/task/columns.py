@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mpidl.data.schema.plan import OPEN
 from mpidl.task.spec import FieldSpec, InputSpec, Shape
@@ -67,6 +68,28 @@ def name_elements(spec: InputSpec, fields: Sequence[FieldSpec]) -> list[tuple[st
             suffix = f"[{','.join(map(str, index))}]" if math.prod(shape) > 1 else ""
             elements += [(column.name + suffix, column.units) for column in columns]
     return elements
+
+
+def number_values(fields: Sequence[FieldSpec]) -> list[NDArray[np.int64]]:
+    """Return one sample of each field, whose values are their positions among all fields."""
+    samples = []
+    start = 0
+    for field in fields:
+        samples.append(start + np.arange(math.prod(field.shape)).reshape(1, *field.shape))
+        start += samples[-1].size
+    return samples
+
+
+def name_predicted_values(spec: InputSpec) -> list[tuple[str, str]]:
+    """Return `name_elements` for a regression's array "value", which joins targets by channel."""
+    fields = spec.target.fields
+    elements = name_elements(spec, fields)
+    if len(fields) == 1:
+        return elements
+    parts = [f.to_model(sample) for f, sample in zip(fields, number_values(fields), strict=True)]
+    points = math.prod(spec.target.shape[:-1])
+    order = np.concatenate([part.reshape(points, -1) for part in parts], axis=1)
+    return [elements[index] for index in order.flat]
 
 
 def describe_columns(spec: InputSpec) -> dict[str, list[dict[str, object]]]:

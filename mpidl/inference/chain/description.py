@@ -19,11 +19,17 @@ from mpidl.inference.chain.steps import ChainStep, Floats, MatmulStep, NotAChain
 from mpidl.modeling.inputs import Scale
 from mpidl.modeling.units import UnitConverter
 from mpidl.nn.layers.skip_path import SkipArrays
-from mpidl.task import FieldSpec, Task
+from mpidl.task import Task
 from mpidl.task.classification import Classification, Multilabel
+from mpidl.task.columns import number_values
 from mpidl.task.regression import Regression
 
 Positions = NDArray[np.int64]
+# Add a fitted transform only after `describe_chain`, chain.h and model.c.in compute it.
+CHAIN_TRANSFORMS = frozenset(
+    {"data.robust", "data.ramps", "data.flag_missing", "data.forward_fill", "data.log"}
+    | {"task.predict_change", "task.linear_path"}
+)
 
 
 class ChainInputs(NamedTuple):
@@ -127,6 +133,8 @@ def check_chain_task(units: UnitConverter) -> None:
     spec = units.spec
     if type(units.task) not in _RESULTS:
         raise NotAChainError(f"its task is {spec.task!r}")
+    if unknown := spec.fitted.settings.keys() - CHAIN_TRANSFORMS:
+        raise NotAChainError(f"it uses {', '.join(sorted(unknown))}")
     if spec.tiles:
         raise NotAChainError("it works in tiles")
     if units.model.takes_ids or any(field.is_integer for field in spec.features):
@@ -148,16 +156,6 @@ def describe_chain(units: UnitConverter, steps: Sequence[ChainStep]) -> DenseCha
         outputs=_describe_outputs(task, math.prod(units.model.output_shape)),
         result=_RESULTS[type(task)],
     )
-
-
-def number_values(fields: Sequence[FieldSpec]) -> list[Positions]:
-    """Return one sample of each field, whose values are their positions among all fields."""
-    samples = []
-    start = 0
-    for field in fields:
-        samples.append(start + np.arange(math.prod(field.shape)).reshape(1, *field.shape))
-        start += samples[-1].size
-    return samples
 
 
 def _describe_inputs(units: UnitConverter) -> ChainInputs:

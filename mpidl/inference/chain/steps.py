@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,7 @@ from mpidl import nn
 from mpidl.backend.contract.basic import Nonlinearity
 
 Floats = NDArray[np.floating]
+MAX_PARAMETERS = 2_000_000  # of a C file, for which a compiler needs seconds and hundreds of MB
 _UNCHANGING = nn.Dropout, nn.Flatten, nn.Identity, nn.Reshape  # in inference, for a flat sample
 _REARRANGING = (*_UNCHANGING, nn.Concat, nn.PerField, nn.Permute, nn.Sequential)
 
@@ -44,8 +45,9 @@ def list_steps(model: nn.Model, *, folds: bool, gives_logits: bool = False) -> l
     """Return the steps of a model's inference pass. Weights are views of its parameters.
 
     Args:
-        folds: Also accept batch norms and a rearrangement of the inputs, by folding them into new
-            arrays. Such steps round differently, and do not follow changes of the parameters.
+        folds: Also accept batch norms, a scaling by column, and a selection or rearrangement of
+            columns, as new arrays. Such steps may round differently, and do not follow changes of
+            the parameters.
         gives_logits: A softmax follows, so a final log-softmax has no effect and is dropped.
     """
     leading = list(takewhile(_only_rearranges, model.layers)) if folds else []
@@ -62,7 +64,7 @@ def list_steps(model: nn.Model, *, folds: bool, gives_logits: bool = False) -> l
     if math.prod(shape) != math.prod(model.output_shape):
         raise NotAChainError("its layers do not give the shape of its outputs")
     if leading:
-        steps[0] = _fold_rearrangement(model, leading[-1], steps[0])
+        steps[:1] = _fold_rearrangement(model, leading[-1], steps[0])
     return steps
 
 
@@ -99,7 +101,40 @@ def _convert_layer(layer: nn.Layer, shape: tuple[int, ...], folds: bool) -> list
         factor = gain / np.sqrt(variance + layer.eps)
         step = AffineStep(np.resize(factor, width), np.resize(shift - mean * factor, width))
         return [step, Nonlinearity()] if layer.has_relu else [step]
+    if folds and (by_column := _convert_by_column(layer, shape)):
+        return [by_column]
+    if type(layer) in (nn.LayerGraph, nn.Concat, nn.Residual):
+        raise NotAChainError(f"it joins several branches, in the layer {layer.name}")
     raise NotAChainError(f"it has the layer {layer.name} ({type(layer).__name__})")
+
+
+def _convert_by_column(layer: nn.Layer, shape: tuple[int, ...]) -> ChainStep | None:
+    """Return the step for what `from_torch` makes of `x + shift`, `x * factor` or `x[:, :2]`."""
+    if type(layer) is nn.AlongAxis and len(shape) == 1:
+        return MatmulStep(layer.matrix.T.astype(layer.parameters.dtype), None)
+    if type(layer) is nn.PositionalEmbedding:
+        join, values = "add", _read_parameter(layer, "weight")
+    elif type(layer) is nn.LayerGraph and (operand := _find_constant_operand(layer)):
+        join = layer.nodes[-1].join
+        values = _read_parameter(operand, "weight") if operand.values is None else operand.values
+    else:
+        return None
+    if layer.output_shape(shape) != shape:
+        return None
+    values = np.broadcast_to(values, shape).astype(layer.parameters.dtype).ravel()
+    if join == "add":
+        return AffineStep(np.ones_like(values), values)
+    return AffineStep(values, np.zeros_like(values))
+
+
+def _find_constant_operand(graph: nn.LayerGraph) -> nn.Constant | None:
+    """Return the constant if a graph only adds it to its input, or multiplies the two."""
+    layers = list(_unnest(part for _, part in graph.children()))
+    if [type(layer) for layer in layers] != [nn.Constant, nn.Identity]:
+        return None
+    last = graph.nodes[-1]
+    is_elementwise = last.join in ("add", "multiply") and sorted(last.inputs) == [0, 1]
+    return cast(nn.Constant, layers[0]) if is_elementwise else None
 
 
 def _read_parameter(layer: nn.Layer, name: str) -> Floats:
@@ -117,15 +152,18 @@ def _only_rearranges(layer: nn.Layer) -> bool:
     return True
 
 
-def _fold_rearrangement(model: nn.Model, last: nn.Layer, step: ChainStep) -> ChainStep:
+def _fold_rearrangement(model: nn.Model, last: nn.Layer, step: ChainStep) -> list[ChainStep]:
     """Return the first step for the model's own inputs, instead of the outputs of `last`."""
     numbers = np.arange(math.prod(model.input_shape), dtype=model.parameters.dtype)
     moved = model.forward(numbers.reshape(1, *model.input_shape), until=last.name)[0]
     sources = np.asarray(moved, np.int64).ravel()
     if np.array_equal(sources, numbers):
-        return step
+        return [step]
     if not isinstance(step, MatmulStep):
-        raise NotAChainError(f"no dense layer follows the layer {last.name}")
+        if len(numbers) * len(sources) > MAX_PARAMETERS:
+            raise NotAChainError(f"no dense layer follows the layer {last.name}")
+        selection = (numbers[:, None] == sources).astype(numbers.dtype)
+        return [MatmulStep(selection, None), step]
     weight = np.zeros((len(numbers), step.weight.shape[1]), step.weight.dtype)
     np.add.at(weight, sources, step.weight)
-    return step._replace(weight=weight)
+    return [step._replace(weight=weight)]

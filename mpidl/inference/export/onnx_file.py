@@ -14,11 +14,13 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.files import writing
+from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
 from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph, Value
 from mpidl.inference.export.grid import resize_grid
 from mpidl.inference.export.layers import convert
 from mpidl.inference.export.probes import read_real_samples
+from mpidl.inference.export.ranges import UNKNOWN_RANGE, read_training_range
 from mpidl.inference.export.tasks import (
     RAW,
     check_onnx_task,
@@ -55,6 +57,8 @@ class Onnx(Exporter):
         load_extra("onnx", ACTIVITY)
 
     def write(self, predictor: Predictor) -> str:
+        if predictor.is_custom:
+            raise custom_step_error("export", predictor.loaded, self.path)
         if predictor.meta.quantized is not None:
             raise ConfigError(
                 "a quantized model cannot be exported to ONNX",
@@ -75,6 +79,7 @@ class Onnx(Exporter):
         program = build_program(predictor.model, predictor.task, dtypes, samples)
         units = {name: field.units for name, field in fields.items() if field.units}
         about = {"model": predictor.title, "checkpoint": predictor.digest}
+        about |= read_training_range(predictor).to_metadata()
         describe(program, predictor.task, about, units)
         with writing(self.path):
             write_output(self.path, program.SerializeToString())
@@ -192,6 +197,7 @@ def describe(
         "task": spec.task,
         "inputs": json.dumps([field.name for field in spec.features]),
         "targets": json.dumps([field.name for field in target.fields]),
+        **UNKNOWN_RANGE.to_metadata(),
         **about,
     }
     entries |= {side: json.dumps(columns) for side, columns in describe_columns(spec).items()}

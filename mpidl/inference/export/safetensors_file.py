@@ -10,8 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
+from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.export.preprocessing import describe_preprocessing, list_outer_parts
+from mpidl.inference.export.ranges import read_training_range
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.models.defaults import shorten
@@ -102,6 +104,8 @@ class Safetensors(Exporter):
             )
 
     def write(self, predictor: Predictor) -> str:
+        if not predictor.has_run:
+            raise custom_step_error("export", predictor.loaded, self.path)
         settings = predictor.config.model.to_tree()
         if predictor.meta.is_hand_built:
             settings = {"name": predictor.title}
@@ -115,6 +119,7 @@ class Safetensors(Exporter):
             )
         _note_outer_parts(predictor, has_module=has_module)
         about = {"model": json.dumps(shorten(settings)), **describe_preprocessing(predictor)}
+        about |= read_training_range(predictor).to_metadata()
         if self.names == "module":
             tensors = collect_state_dict(predictor.model)
             save_tensors(tensors, self.path, {"format": "pt", **about})

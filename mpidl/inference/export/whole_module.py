@@ -9,7 +9,7 @@ from __future__ import annotations
 import keyword
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from typing import Any
 
@@ -31,6 +31,14 @@ from mpidl.task import Task
 from mpidl.task.columns import describe_columns
 
 NETWORK = "network"
+_CAST_TO_NETWORK = """\
+{x} = {source}
+if not torch.jit.is_scripting():
+    for {x}_like in self.network.parameters():
+        if {x}_like.is_floating_point():
+            {x} = {x}.type_as({x}_like)
+            break
+"""
 _OPERATORS: dict[str, Callable[..., Proxy]] = {
     "Add": torch.add,
     "ArgMax": lambda x, axis, keepdims: x.argmax(axis, bool(keepdims)),
@@ -68,6 +76,9 @@ class TorchGraph(OperatorGraph):
         self._tensors: dict[str, Proxy] = {}
         self._constants: dict[str, NDArray[Any]] = {}
         self._arguments = {"self", "torch"}
+        self._statements: dict[str, str] = {}  # the code for some nodes, by their names
+        first = next(network.parameters(), None)
+        self._follows_dtype = first is not None and first.is_floating_point()
         weights = [weight for weight in network.parameters() if weight.is_floating_point()]
         self._device = weights[0].device if weights else torch.device("cpu")
         self._dtype = weights[0].dtype if weights else torch.float32
@@ -162,17 +173,44 @@ class TorchGraph(OperatorGraph):
         tensor = self._tensors[x.name].to(
             self._dtype if dtype == "float" else getattr(torch, dtype)
         )
+        if dtype == "float" and self._follows_dtype:
+            tensor = self._cast_to_network(tensor)
         if has_channels_second(len(x.shape)):
             return tensor.movedim(-1, 1).contiguous()
         return tensor
+
+    def _cast_to_network(self, x: Proxy) -> Proxy:
+        """Cast to the dtype that the network has during a call, as after `double()` or `half()`.
+
+        No parameter is named, because a user may quantize or replace the network. `torch.export`
+        interprets these nodes. TorchScript cannot compile them, so `forward` has other code.
+        """
+        create = self._tracer.create_proxy
+        network = create("get_attr", NETWORK, (), {})
+        parameters = create("call_method", "parameters", (network,), {})
+        first = create("call_function", next, (parameters, x), {})
+        cast = x.type_as(first)
+        self._statements |= {proxy.node.name: "" for proxy in (network, parameters, first)}
+        name = cast.node.name
+        self._statements[name] = _CAST_TO_NETWORK.format(x=name, source=x.node.name)
+        return cast
 
     def finish(self, output: Value) -> torch.nn.Module:
         """Return the module that computes `output`, in evaluation mode."""
         self._graph.output(self._tensors[output.name].node)
         module = GraphModule(self._root, self._graph, "WholeModel")
         module.graph.eliminate_dead_code()
+        module.graph.on_generate_code(lambda _: partial(_replace_statements, self._statements))
         module.recompile()
         return module.eval()
+
+
+def _replace_statements(statements: Mapping[str, str], body: list[str]) -> list[str]:
+    """Return the code of `forward`, with other statements for the assignments of some variables."""
+    lines = []
+    for line in "".join(body).splitlines():
+        lines += statements.get(line.partition(" = ")[0], line).splitlines()
+    return [f"{line}\n" for line in lines]
 
 
 def build_whole_module(model: Model, task: Task) -> torch.nn.Module:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -58,11 +59,12 @@ from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.sources import SourceColumns
 from mpidl.inference.results.store import PredictionFile, remove_partial
 from mpidl.log import logger
-from mpidl.modeling.history.ranges import ColumnRanges, RangeWatch
+from mpidl.modeling.history.ranges import ColumnRanges, RangeWatch, count_table_columns
 from mpidl.pretrained.preview import TokenCounts
 from mpidl.report.stored import RANGES
 from mpidl.storage import SealFor, choose_protection, write_output
 from mpidl.task import Evaluation
+from mpidl.task.columns import list_columns, name_predicted_values
 
 # Receives the layout and the number of samples that an interrupted run has finished
 Begin = Callable[[PredictionLayout, int], Progress]
@@ -442,10 +444,23 @@ class PredictionJob:
                     layout.names,
                     class_names=layout.notes.class_names,
                     ids=settings.ids or ("first" if predictor.trained_by_0_2 else ""),
-                    layout=layout,
+                    layout=replace(layout, value_names=self._name_values()),
                     **written,
                 )
         return per_class
+
+    def _name_values(self) -> list[str]:
+        """Return names such as "lift" and "flux_2" for a regression's values, except on a grid."""
+        spec = self.predictor.spec
+        if not has_default(self.predictor.config.defaults, "named_value_columns"):
+            return []
+        if spec.task != "regression" or not all(map(count_table_columns, spec.target.fields)):
+            return []
+        labels = {column.name for column in list_columns(spec, spec.target.fields)}
+        return [
+            name if name in labels else re.sub(r"\[(\d+)\]$", r"_\1", name)
+            for name, _ in name_predicted_values(spec)
+        ]
 
     def _join(self, paths: Sequence[Path], out: Path, file: Path, layout: PredictionLayout) -> None:
         """Write the table with the predictions."""

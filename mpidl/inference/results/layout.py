@@ -49,6 +49,7 @@ class PredictionLayout:
         keys: The columns with the ids of the samples, if they have ids.
         bounds: For chunks of different lengths, the first sample of each, and finally `samples`.
         sources: The origins of the samples, if the file gets them; only on rank 0.
+        value_names: A name for each element of "value", which a CSV file uses instead of its index.
     """
 
     samples: int
@@ -64,6 +65,7 @@ class PredictionLayout:
     keys: tuple[str, ...] = (KEY,)
     bounds: NDArray[np.int64] | None = None
     sources: SourceColumns | None = None
+    value_names: Sequence[str] = ()
 
     @property
     def names(self) -> list[str]:

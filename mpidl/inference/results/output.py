@@ -135,6 +135,8 @@ def export_predictions(
     names = [*names, *added]
 
     def arrange(columns: Columns) -> Columns:
+        if layout and layout.value_names and path.suffix == TABLE:
+            columns = _split_values(columns, layout.value_names)
         columns = sources.with_dates(columns, as_text=path.suffix != NPZ) if sources else columns
         has_names = path.suffix != NPZ and class_names
         return _arrange(
@@ -152,6 +154,21 @@ def export_predictions(
             blocks = map(arrange, _read_blocks(file, names, texts))
             pieces = ENCODERS[path.suffix](blocks, str(file.attrs.get(ABOUT, "")))
         write_result(path, pieces, source, overwrite=overwrite, seal_for=seal_for)
+
+
+def _split_values(columns: Columns, names: Sequence[str]) -> Columns:
+    """Replace the array "value" by one column for each element. Names that clash get its index."""
+    split: Columns = {}
+    for key, array in columns.items():
+        if key != "value" or array.ndim == 1 or array[0].size != len(names):
+            split[key] = array
+            continue
+        for index, column in enumerate(array.reshape(len(array), -1).T):
+            name = f"value_{names[index]}"
+            while name in columns or name in split:
+                name += f"_{index}"
+            split[name] = column
+    return split
 
 
 def _read_blocks(file: Any, names: Sequence[str], texts: Sequence[str]) -> Iterator[dict[str, Any]]:

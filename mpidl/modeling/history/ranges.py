@@ -14,6 +14,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.log import logger
 from mpidl.modeling.baselines.fitting import read_training_sample
+from mpidl.storage import current_operation
 from mpidl.task import FieldSpec, Task
 
 MAX_COLUMNS = 4096
@@ -28,10 +29,18 @@ class ColumnRanges(msgspec.Struct, frozen=True):
     Attributes:
         fields: The minimum, median and maximum of each column, by field.
         tolerated: The fraction of distant rows that the training data may have too.
+        is_confidential: Whether the run has read encrypted files. It still holds after the run has
+            been decrypted.
     """
 
     fields: dict[str, list[tuple[float, float, float]]]
     tolerated: float = 0.0
+    is_confidential: bool = False
+
+    @property
+    def sampled_rows(self) -> int:
+        """Return the number of rows that were measured; 0 if these were all training rows."""
+        return round(MISSED_ROWS / self.tolerated) if self.tolerated else 0
 
 
 NO_RANGES = ColumnRanges({})
@@ -62,9 +71,8 @@ def measure_ranges(task: Task, training: Reader | Mixture) -> ColumnRanges | Non
         values = np.concatenate([batch[field.name] for batch in batches], dtype=np.float64)
         quantiles = np.quantile(values.reshape(-1, _count_columns(field)), [0, 0.5, 1], axis=0)
         ranges[field.name] = list(map(tuple, quantiles.T.tolist()))
-    if len(values) < len(training):
-        return ColumnRanges(ranges, MISSED_ROWS / len(values))
-    return ColumnRanges(ranges)
+    tolerated = MISSED_ROWS / len(values) if len(values) < len(training) else 0.0
+    return ColumnRanges(ranges, tolerated, bool(current_operation().encrypted_inputs))
 
 
 def _find_limits(columns: list[tuple[float, float, float]]) -> NDArray[np.float64]:
@@ -113,8 +121,10 @@ class RangeWatch:
         if len(parts) > MAX_NAMED:
             parts[MAX_NAMED:] = [f"{len(parts) - MAX_NAMED:,} more columns"]
         if parts and context.is_root:
+            rows = self._ranges.sampled_rows
+            origin = f", as measured on a sample of {rows:,} rows" if rows else ""
             logger.warning(
-                f"inputs are far outside their training range: {'; '.join(parts)}\n"
+                f"inputs are far outside their training range{origin}: {'; '.join(parts)}\n"
                 "  what to do: check their units; the predictions for these rows are unreliable"
             )
         return bool(parts)

@@ -28,7 +28,7 @@ from mpidl.observe.table import markdown_table
 
 HERE = Path(__file__).resolve().parent
 RUNTIME = Path(sys.prefix, "onnxruntime")
-FLAGS = "-O3 -march=native", "-O2"
+COMPILERS = "gcc -O2", "clang -O2", "gcc -O3 -march=native"
 TURN_SECONDS = 0.1
 Turn = Callable[[np.ndarray], tuple[float, np.ndarray]]  # gives seconds per call, and the outputs
 
@@ -102,9 +102,9 @@ def list_pairs(path: str) -> Iterator[tuple[str, tuple[int, ...], Turn, Turn]]:
     run("cc -O2 -c -I.", f"-I{RUNTIME}/include/onnxruntime/core/session", HERE / "onnx_runtime.c")
     library = f"-L{RUNTIME}/lib", f"-Wl,-rpath,{RUNTIME}/lib", "-lonnxruntime"
     peer = link_caller("peer", "onnx_runtime.o", *library)
-    for flags in FLAGS:
-        run(f"cc {flags} -c net.c")
-        yield f"Fortran, `{flags}`", (1, 1000), link_caller("ours", "net.o"), peer
+    for compiler in COMPILERS:
+        run(f"{compiler} -c net.c")
+        yield f"Fortran, `{compiler}`", (1, 1000), link_caller("ours", "net.o"), peer
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     session = onnxruntime.InferenceSession("net.onnx", options, ["CPUExecutionProvider"])

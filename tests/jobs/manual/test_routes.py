@@ -90,7 +90,7 @@ assert np.mean(pd.read_csv("plants.csv")["species"] == species) > 0.9 and "mpidl
 
 @pytest.mark.slow
 @needs_torch
-@checks("docs/reference/export.md", whole="to_torch", export="mpidl export", plain="safe_open")
+@checks("docs/reference/export.md", whole="to_torch", export="--names module", plain="safe_open")
 def test_exports_equal_predict_without_mpidl(terminal, whole, export, plain):
     copy_files(terminal)
     terminal.run_pooled(find_block("docs/reference/export.md", "train net.toml"))

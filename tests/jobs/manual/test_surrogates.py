@@ -10,7 +10,9 @@ import pytest
 
 from tests.jobs.manual.pages import checks, find_block, shows
 from tests.paths import ROOT
+from tests.support.requirements import needs_torch
 
+EXPORT = "docs/reference/export.md"
 CHECK = """
 assert abs(pressure - pascal[:2]).max() < 100
 assert abs(jacobian[:, 0, [-1, 0]] - [50, -50]).max() < 8
@@ -73,9 +75,45 @@ def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
     source = (terminal.folder / "solver.F90").read_text()
     assert textwrap.indent(terminal.text(call), "    ") in source
     output = terminal.run("bash round_trip.sh")
-    *_, exact, learned = re.findall(r"temperature ([\d.]+) K, at most (\d+)", output)
-    assert abs(float(learned[0]) - float(exact[0])) < 0.05
-    assert int(learned[1]) <= int(exact[1]) + 1  # a wrong tangent would converge only linearly
+    lines = re.findall(r"temperature ([\d.]+) K, at most (\d+).* (\d+) % exact", output)
+    *_, exact, learned, hot_exact, hot = ([*map(float, line)] for line in lines)
+    assert abs(learned[0] - exact[0]) < 0.05 and abs(hot[0] - hot_exact[0]) < 0.05
+    assert learned[1] <= exact[1] + 1  # a wrong tangent would converge only linearly
+    assert learned[2] < hot[2] < 50
+
+
+CALL_FROM_C = """
+import ctypes, subprocess, numpy as np
+
+def call(name, x, outputs):
+    subprocess.run(f"cc -O2 -shared -fPIC {name}.c -o {name}.so -lm".split(), check=True)
+    y, jacobian = np.zeros((len(x), outputs)), np.zeros((len(x), outputs, x.shape[1]))
+    ctypes.CDLL(f"./{name}.so")[f"{name}_jacobian"](len(x), x.ctypes, y.ctypes, jacobian.ctypes)
+    return y, jacobian
+"""
+HAS_THE_FORCES = """
+data = np.load("forces.npz")
+assert (call("energy", data["x"], 1)[1][:, 0] + data["force"]).std() < 0.05 * data["force"].std()
+"""
+HAS_THE_CODES = """
+subprocess.run("mpidl export encoder.h5 encoder.c".split(), check=True)
+mean, std = np.array([*scales.values()]).T
+codes, _ = call("encoder", rows.numpy() * std + mean, 2)
+np.testing.assert_allclose(codes, encoder(rows).detach(), atol=1e-4)
+header = open("encoder.h").read()
+assert "ENCODER_IN_TEMPERATURE" in header and "ENCODER_OUT_CODE_1" in header
+"""
+
+
+@pytest.mark.slow
+@needs_torch
+@checks(EXPORT, module="class Potential", commands="energy.c", encoder="autoencoder =")
+def test_a_potential_and_an_encoder_reach_c(terminal, module, commands, encoder):
+    terminal.save("potential.py", module)
+    terminal.save("potential.toml", find_block(EXPORT, 'runs/potential" }'))
+    assert "warning" not in terminal.run(commands)
+    terminal.python(CALL_FROM_C, HAS_THE_FORCES)
+    terminal.python(encoder, CALL_FROM_C, HAS_THE_CODES)
 
 
 @checks("README.md", commands="-DSURROGATE")

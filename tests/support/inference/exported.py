@@ -1,5 +1,6 @@
 """Calls an exported net.c from C and from Fortran, with all warnings as errors."""
 
+import platform
 import shutil
 import subprocess
 from pathlib import Path
@@ -10,6 +11,8 @@ import pytest
 
 WARNINGS = "-Wall -Wextra -pedantic -Wshadow -Wconversion -Wdouble-promotion -Wundef -Wvla -Werror"
 FORTRAN = "gfortran -std=f2008 -Wall -Wextra -pedantic -Werror"
+# The emulator stops a program that uses an instruction which its processor lacks.
+EMULATED = "Nehalem", "max,-avx512f,-avx2", "max,-avx512f,-fma", "max,-xsave", "max,-avx512f"
 C_MAIN = """
 #include <stdio.h>
 #include "net.h"
@@ -66,22 +69,39 @@ def build(line):
     return done.stdout
 
 
-def run_main(x):
+def run_main(x, emulator=""):
     Path("x.bin").write_bytes(x.tobytes() + x.T.tobytes())
-    build("./main")
+    build(f"{emulator} ./main")
     count, inputs = x.shape
     first, transposed, third, *jacobian = np.fromfile("y.bin", x.dtype).reshape(3 + inputs, -1)
     ys = [first.reshape(count, -1), transposed.reshape(-1, count).T, third.reshape(count, -1)]
     return Results(ys, np.reshape(jacobian, (count, -1, inputs)))
 
 
-def call_from_c(x, compiler="cc -std=c99"):
+def call_from_c(x, compiler="cc -std=c99", emulator=""):
     """Return the results for rows x, and leave net.o."""
     number = "float" if x.dtype == np.float32 else "double"
     Path("main.c").write_text(f"#define NUMBER {number}\n#define N {len(x)}\n{C_MAIN}")
     build(f"{compiler} {WARNINGS} -c net.c main.c")
     build(f"{compiler} -x none net.o main.o -o main -lm")
-    return run_main(x)
+    return run_main(x, emulator)
+
+
+def call_at_each_level(x, compiler="gcc -O2"):
+    """Yield the results with the instructions of this processor, and with each older set."""
+    yield call_from_c(x, compiler)
+    if platform.machine() != "x86_64":
+        return
+    if shutil.which("qemu-x86_64"):
+        for processor in EMULATED:
+            yield run_main(x, f"qemu-x86_64 -cpu {processor}")
+        return
+    source = Path("net.c").read_text()
+    assert "detected = 0;" in source
+    for size in (16, 32) if " avx2 " in Path("/proc/cpuinfo").read_text() else (16,):
+        Path("net.c").write_text(source.replace("detected = 0;", f"detected = {size};"))
+        yield call_from_c(x, compiler)
+    Path("net.c").write_text(source)
 
 
 def call_from_fortran(x):

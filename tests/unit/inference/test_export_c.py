@@ -1,6 +1,7 @@
 """`mpidl export RUN net.c`; test_surrogate_routes.py compares drawn models with PyTorch."""
 
 import json
+import platform
 import re
 import shutil
 from pathlib import Path
@@ -12,9 +13,16 @@ import mpidl
 from mpidl import nn
 from mpidl.backend.contract.basic import ACTIVATIONS
 from mpidl.cli.main import main
+from mpidl.inference.chain import description
 from mpidl.inference.export.c import exporter
 from mpidl.inference.export.c.names import choose_prefix
-from tests.support.inference.exported import FORTRAN, WARNINGS, build, call_from_c
+from tests.support.inference.exported import (
+    FORTRAN,
+    WARNINGS,
+    build,
+    call_at_each_level,
+    call_from_c,
+)
 from tests.support.inference.surrogates import NAMES, draw_surrogate, join
 from tests.support.requirements import needs_torch
 from tests.support.training.outcome import (
@@ -86,6 +94,57 @@ def test_every_layer(dtype, rng):
     np.testing.assert_allclose(results.predictions[0], model(x), rtol=0, atol=tolerance)
     expected = model.jacobian(x[:-1]).reshape(8, 2, 6)
     np.testing.assert_allclose(results.jacobian[:-1], expected, rtol=0, atol=tolerance)
+
+
+def test_each_instruction_level(rng):
+    model = save([nn.Dense(75, activation="gelu"), nn.Dense(19, relu=True), nn.Dense(2)])
+    command("export model.h5 net.c")
+    x = rng.normal(size=(9, 3))
+    for results in call_at_each_level(x):
+        np.testing.assert_allclose(results.predictions[0], model(x), atol=1e-5)
+        np.testing.assert_allclose(results.jacobian, model.jacobian(x), atol=1e-5)
+    # A linker other than GCC's may add no library but the C library and libm.
+    undefined = set(build("nm --undefined-only --format=just-symbols net.o").split())
+    assert undefined <= {"exp", "memcpy", "memset", "__stack_chk_fail", "_GLOBAL_OFFSET_TABLE_"}
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
+@pytest.mark.ci
+def test_the_widest_instructions_are_chosen():
+    save([nn.Dense(1)])
+    command("export model.h5 net.c")
+    Path("main.c").write_text(
+        '#include "net.c"\n#include <stdio.h>\nint main(void) { printf("%d %d", '
+        "WIDEST(run_layers) == run_layers_avx2, WIDEST(run_layers) == run_layers_avx512); }\n"
+    )
+    build("cc -O1 main.c -o main -lm")
+    flags = set(Path("/proc/cpuinfo").read_text().split())
+    expected = "0 1" if "avx512f" in flags else "1 0" if {"avx2", "fma"} <= flags else "0 0"
+    assert build("./main") == expected
+    if shutil.which("qemu-x86_64"):
+        assert build("qemu-x86_64 -cpu max,-avx512f ./main") == "1 0"
+    build("cc -O1 -DMPIDL_NO_DISPATCH -c net.c")
+    assert "avx" not in build("nm net.o")
+
+
+@pytest.mark.slow
+@pytest.mark.needs("arm")
+def test_on_arm(rng):
+    model = save([nn.Dense(75, activation="gelu"), nn.Dense(2)])
+    command("export model.h5 net.c")
+    x = rng.normal(size=(9, 3))
+    results = call_from_c(x, "aarch64-linux-gnu-gcc -O2 -static", "qemu-aarch64")
+    np.testing.assert_allclose(results.predictions[0], model(x), atol=1e-5)
+    np.testing.assert_allclose(results.jacobian, model.jacobian(x), atol=1e-5)
+
+
+def test_a_chain_refuses_a_transform_that_it_does_not_know(rng, capsys, monkeypatch):
+    shard_arrays({"x": rng.normal(size=(24, 3)), "y": rng.normal(size=24)}, 16)
+    train(data={"robust": True})
+    known = description.CHAIN_TRANSFORMS - {"data.robust"}
+    monkeypatch.setattr(description, "CHAIN_TRANSFORMS", known)
+    assert main(["export", "run", "net.c"]) == 1
+    assert "it uses data.robust" in capsys.readouterr().err
 
 
 def test_a_classifier_that_ends_in_a_log_softmax(rng):
@@ -192,7 +251,9 @@ def test_without_a_working_compiler_the_export_warns(capsys, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.needs("compilers")
-@pytest.mark.parametrize("flags", ["gcc -O0", "gcc -O3 -march=native", "clang -O0", "clang -O3"])
+@pytest.mark.parametrize(
+    "flags", ["gcc -O0", "gcc -Og", "gcc -O2", "gcc -O3 -march=native", "clang -O0", "clang -O3"]
+)
 @pytest.mark.parametrize(("inputs", "units"), [(3, 8), (3700, 8), (3, 11_000)])
 def test_the_stack_of_the_header_suffices(inputs, units, flags):
     save([nn.Dense(units, activation="gelu"), nn.Dense(2)], (inputs,))

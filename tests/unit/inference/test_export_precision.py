@@ -1,6 +1,8 @@
 """Exports keep the precision of the preprocessing, and their check notices if they do not."""
 
+import copy
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -37,6 +39,37 @@ def test_narrow_ramps_are_exact_and_checked_without_data(rng, monkeypatch, capsy
     )
     assert main(["export", "run", "rounded.onnx"])
     assert "quantiles" in capsys.readouterr().err
+
+
+NETWORK = """
+from torch import nn
+
+def net():
+    return nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 1))
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_whole_module_follows_the_dtype_of_its_network(rng):
+    torch = pytest.importorskip("torch")
+    x = rng.normal(size=(24, 3)).astype("f4")
+    shard_arrays({"x": x, "y": x[:, :1]}, 16)
+    Path("net.py").write_text(NETWORK)
+    train(model={"name": "net.py:net"})
+    run = mpidl.load("run")
+    double, half, replaced = run.to_torch().double(), run.to_torch(), run.to_torch()
+    half.network.half()
+    replaced.network = torch.nn.Sequential(replaced.network)  # its parameters have other names
+    expected = run.predict(x)
+    rows = torch.tensor(x)
+    assert torch.equal(torch.jit.script(run.to_torch())(rows), replaced(rows))
+    assert torch.equal(torch.export.export(half, (rows,)).module()(rows), half(rows))
+    for module, dtype in (double, torch.float64), (half, torch.float32), (replaced, torch.float32):
+        for each in (module, copy.deepcopy(module)):
+            y = each(torch.tensor(x, dtype=dtype)).detach()
+            assert y.dtype == dtype
+            np.testing.assert_allclose(y.reshape(expected.shape), expected, atol=0.01)
 
 
 @pytest.mark.parametrize(("stored", "offset"), [("f8", 1e9), ("f8", 0), ("f4", 0)])

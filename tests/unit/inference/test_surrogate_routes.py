@@ -8,7 +8,7 @@ import pytest
 
 import mpidl
 from mpidl.task.columns import list_columns
-from tests.support.inference.exported import call_from_c, call_from_fortran
+from tests.support.inference.exported import call_at_each_level, call_from_c, call_from_fortran
 from tests.support.inference.surrogates import draw_surrogate, join
 from tests.support.requirements import needs_torch
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
@@ -17,12 +17,16 @@ from tests.unit.serving.served import serve
 pytestmark = [needs_torch, pytest.mark.needs("compilers")]
 
 SEEDS = int(os.environ.get("MPIDL_TEST_SURROGATES", "28"))
+DISPATCHING = "gcc -O2", "clang -O2"
 COMPILERS = [
+    DISPATCHING[0],
     "gcc -std=c99 -O1",
     "clang -std=c99 -O1 -march=native",
     "g++ -std=c++11",
     "gcc -std=c11 -O2 -DMPIDL_NO_VECTORS",
     "gcc -O3 -march=native",
+    DISPATCHING[1],
+    "g++ -O2 -DMPIDL_NO_DISPATCH",
 ]
 
 
@@ -40,7 +44,10 @@ def check_c_and_fortran(surrogate, compiler):
     expected, jacobian = (array[:-1] for array in surrogate.reference)  # the last block is partial
     x = join(surrogate.cast("f8"))[:-1]
     command(f"export {surrogate.path} net.c")
-    for results in (call_from_c(x, compiler), call_from_fortran(x)):
+    levels = (
+        call_at_each_level(x, compiler) if compiler in DISPATCHING else [call_from_c(x, compiler)]
+    )
+    for results in (*levels, call_from_fortran(x)):
         for actual in results.predictions:
             surrogate.assert_close(actual, expected)
         surrogate.assert_close_jacobians(results.jacobian, jacobian)
@@ -135,4 +142,21 @@ def test_all_routes_agree(seed, context):
     check_onnx(surrogate)
     if surrogate.is_module:
         check_to_torch(surrogate)
-    check_c_and_fortran(surrogate, COMPILERS[seed % len(COMPILERS)])
+    check_c_and_fortran(surrogate, COMPILERS[seed // 3 % len(COMPILERS)])
+
+
+@pytest.mark.ci("0", "1")
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_a_float64_module_with_its_own_scaling(seed):
+    from tests.support.inference.scaled_modules import Scaled
+
+    module = Scaled(seed)
+    model = mpidl.nn.from_torch(module, (module.inputs,), mpidl.create_ops("numpy"))
+    command(f"export {mpidl.save_model('model.h5', model)} net.c")
+    x = np.random.default_rng(seed).normal(0, 3, (15, module.inputs))
+    expected, jacobian = module.compute(x)
+    for results in (*call_at_each_level(x, DISPATCHING[seed % 2]), call_from_fortran(x)):
+        for actual in results.predictions:
+            np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-12)
+        np.testing.assert_allclose(results.jacobian, jacobian, rtol=0, atol=1e-12)

@@ -292,10 +292,6 @@ def shared() -> Any:
     return nn.Sequential(inner, nn.ReLU(), inner)
 
 
-def frozen() -> Any:
-    return nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 2))
-
-
 REFUSED: dict[str, tuple[Callable[[], Any], tuple[int, ...], str]] = {
     "operation": (lambda: Odd(torch.erf), (4,), r"Odd, test_from_torch.py:\d+: .* erf\b"),
     "always dropped": (lambda: Odd(F.dropout), (4,), "in evaluation"),
@@ -315,7 +311,6 @@ REFUSED: dict[str, tuple[Callable[[], Any], tuple[int, ...], str]] = {
     "changed buffer": (lambda: Buffer(counts=True), (4,), "changes table"),
     "renormalized": (lambda: nn.Embedding(7, 4, max_norm=1.0), (3,), "changes weight"),
     "shared": (shared, (4,), "several operations"),
-    "frozen": (frozen, (4,), "requires_grad"),
     "computed": (lambda: nn.utils.parametrizations.weight_norm(nn.Linear(4, 2)), (4,), "computed"),
 }
 

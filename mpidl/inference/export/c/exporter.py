@@ -7,17 +7,18 @@ from pathlib import Path
 from mpidl.errors import ConfigError
 from mpidl.files import writing
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
-from mpidl.inference.chain.steps import NotAChainError, list_steps
+from mpidl.inference.chain.steps import MAX_PARAMETERS, NotAChainError, list_steps
+from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.c.names import choose_prefix
 from mpidl.inference.export.c.source import C_TYPES, MAX_STACK_BYTES, plan_stack, write_sources
 from mpidl.inference.export.c.verify import verify_source
 from mpidl.inference.export.formats import AUTO, Exporter
+from mpidl.inference.export.ranges import read_training_range
 from mpidl.inference.predict import Predictor
+from mpidl.log import logger
 from mpidl.modeling.units import UnitConverter
 from mpidl.nn.frozen import TORCH
 from mpidl.storage import choose_protection, write_output
-
-MAX_PARAMETERS = 2_000_000  # a compiler needs seconds and hundreds of MB for so many constants
 
 
 class CSource(Exporter):
@@ -36,7 +37,8 @@ class CSource(Exporter):
             raise ConfigError(what, option="--input-dtype", remedy="omit the option")
 
     def write(self, predictor: Predictor) -> str:
-        predictor.reject_custom("export to C or ONNX")
+        if predictor.is_custom:
+            raise custom_step_error("export", predictor.loaded, self.path)
         if predictor.meta.quantized is not None:
             what = "a quantized model cannot be exported to C or ONNX"
             raise ConfigError(what, file=predictor.path, remedy="export the original run")
@@ -50,12 +52,14 @@ class CSource(Exporter):
             ) from None
         dtype = "float64" if self.input_dtype == AUTO else self.input_dtype
         prefix = choose_prefix(self.path.stem)
-        sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest)
+        known = read_training_range(predictor)
+        sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest, known)
         compiler = verify_source(sources.c, prefix, dtype, predictor, self.samples)
         protection = choose_protection()
         for path, text in zip([self.path, *self.companions], sources, strict=True):
             with writing(path):
                 write_output(path, text.encode(), protection)
+        logger.notice(f"the training range {known.note}")
         names = " and ".join(path.name for path in self.companions)
         status = f"verified with {compiler}" if compiler else "not verified"
         return f"{prefix}_predict and {prefix}_jacobian, declared in {names}, {status}"

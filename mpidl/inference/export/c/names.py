@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 import unicodedata
 import zlib
@@ -13,9 +12,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpidl.inference.chain.description import DenseChain, number_values
+from mpidl.inference.chain.description import DenseChain
+from mpidl.inference.export.ranges import Limits
 from mpidl.task import InputSpec
-from mpidl.task.columns import name_elements
+from mpidl.task.columns import name_elements, name_predicted_values
 
 MAX_PREFIX = 30
 MAX_IDENTIFIER = 63  # in Fortran
@@ -51,11 +51,17 @@ def quote_for_comment(text: str) -> str:
     return re.sub(r"(?<=/)\*|\*(?=/)|(?<=\?)\?", lambda match: f"\\u{ord(match[0]):04x}", quoted)
 
 
-def name_input_indices(prefix: str, spec: InputSpec, chain: DenseChain) -> list[NamedIndex]:
+def name_input_indices(
+    prefix: str, spec: InputSpec, chain: DenseChain, limits: Limits
+) -> list[NamedIndex]:
     elements = name_elements(spec, spec.features)
-    notes = [""] * len(elements)
+    notes = [
+        f", {low:.7g} to {high:.7g}" if np.isfinite(low) else ", range unknown"
+        for low, high in limits.T
+    ]
     if chain.inputs.fill is not None:
-        notes = ["" if np.isnan(fill) else ", NaN if missing" for fill in chain.inputs.fill]
+        for index in np.flatnonzero(~np.isnan(chain.inputs.fill)):
+            notes[index] += ", NaN if missing"
     return _name_indices(f"{prefix}_IN", elements, notes)
 
 
@@ -66,20 +72,12 @@ def name_output_indices(prefix: str, spec: InputSpec, chain: DenseChain) -> list
         classes = [*(target.class_names or ())]
         classes += map(str, range(len(classes), count))
         elements = [(f"{target.names}={name}", "") for name in classes[:count]]
+    elif chain.result == "values":
+        elements = name_predicted_values(spec)
     else:
         elements = name_elements(spec, target.fields)
-    if chain.result == "values" and len(target.fields) > 1:
-        elements = [elements[index] for index in _order_joined_targets(spec)]
     note = "" if chain.result == "values" else ", a probability"
     return _name_indices(f"{prefix}_OUT", elements, [note] * count)
-
-
-def _order_joined_targets(spec: InputSpec) -> list[int]:
-    """Return the stored position of each output, as targets are joined along their channels."""
-    fields = spec.target.fields
-    parts = [f.to_model(sample) for f, sample in zip(fields, number_values(fields), strict=True)]
-    points = math.prod(spec.target.shape[:-1])
-    return list(np.concatenate([part.reshape(points, -1) for part in parts], axis=1).flat)
 
 
 def _name_indices(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import DTypeLike
 
 from mpidl.backend import Ops
 from mpidl.errors import ConfigError
@@ -18,12 +20,12 @@ from mpidl.nn.model import Model, declare_layers
 from mpidl.nn.specs import has_channels_second
 from mpidl.nn.torch.convert import attention, axes, images, joins, recurrent, unary
 from mpidl.nn.torch.convert.context import Counterpart, TracedOperation, arrange, last, plain
-from mpidl.nn.torch.convert.functions import join_functions
+from mpidl.nn.torch.convert.functions import BINARY, join_functions
 from mpidl.nn.torch.convert.graph import Nest
 from mpidl.nn.torch.convert.products import join_products, spell_sums
 from mpidl.nn.torch.convert.rewrites import put_samples_first, spell_einsums
 from mpidl.nn.torch.convert.static import RowArguments, check_tensor_hooks
-from mpidl.nn.torch.convert.trace import BATCH, REMEDY, TracedCall, trace_module
+from mpidl.nn.torch.convert.trace import BATCH, REMEDY, Tensor, TracedCall, trace_module
 from mpidl.nn.torch.convert.weights import (
     ConvertedWeights,
     Draw,
@@ -82,6 +84,7 @@ OPERATIONS: dict[str, Operation] = {
     "roll": axes.part,
     "scaled_dot_product_attention": joins.attention,
     "select": recurrent.select,
+    "select_element": axes.select,
     "self_attention": attention.self_attention,
     "sigmoid": unary.activation,
     "silu": unary.activation,
@@ -210,9 +213,12 @@ class Conversion:
         synchronized: Use synchronized batch norm, with statistics over all ranks.
         arguments: How the module takes a batch, or None for one tensor.
         check: Reject the module if later passes could run other operations than the traced pass.
+        strict: Keep the limits that decide `model.kernels = "auto"`, and so must never change.
+            Otherwise also accept float64, frozen and unused parameters, and `y[:, 0]` of a vector.
 
     Attributes:
         arguments: How the module takes a batch, including which fields are integers.
+        dtype: The precision in which the module is traced.
 
     Raises:
         ConfigError: The module cannot be traced.
@@ -227,16 +233,22 @@ class Conversion:
         synchronized: bool = True,
         arguments: Arguments | None = None,
         check: bool = True,
+        strict: bool = True,
     ) -> None:
         _check_layers(module, title)
         if check:
             check_tensor_hooks(module, title)
         self._module, self._title, self._synchronized = module, title, synchronized
-        batches = _batches(shape, RowArguments.of(arguments or Arguments()))
+        self._strict = strict
+        is_float64 = {tensor.dtype for tensor in module.parameters()} == {torch.float64}
+        self.dtype = np.dtype(np.float64 if is_float64 and not strict else np.float32)
+        batches = _batches(shape, RowArguments.of(arguments or Arguments()), self.dtype)
         record = trace_module(module, batches, title, check=check)
         self._first, self._last, self.arguments = record.first, record.last, record.arguments
         if not isinstance(self._last, TracedCall) or not self._last.size:
             raise ConfigError("the module must return a tensor", where=title, remedy=REMEDY)
+        if not strict:
+            _relax_calls(_needed(self._first, self._last), module)
         rewrite_calls(self._first, self._last)
 
     def make(self) -> Converted:
@@ -252,13 +264,35 @@ class Conversion:
         weighted = list(
             chain.from_iterable(counterpart.weighted for counterpart in counterparts.values())
         )
-        _check_tensors(self._module, weighted, self._title)
+        _check_tensors(self._module, weighted, self._title, strict=self._strict)
         return Converted(layers or [Identity()], weighted)
 
 
-def _batches(shape: Shape, arguments: Arguments) -> Iterator[tuple[Arguments, Any]]:
+def _relax_calls(calls: list[TracedCall], module: torch.nn.Module) -> None:
+    """Let vectors be indexed, and make constants of the frozen parameters in arithmetic."""
+    parameters = module.named_parameters(remove_duplicate=False)
+    frozen = {name: tensor for name, tensor in parameters if not tensor.requires_grad}
+
+    def bind_operands(call: TracedCall) -> None:
+        for name, operand in call.arguments.items():
+            if isinstance(operand, Tensor) and operand.name in frozen:
+                value = frozen[operand.name].detach().cpu().clone()
+                call.arguments[name] = replace(operand, value=value)
+            elif isinstance(operand, TracedCall) and not operand.varies:
+                bind_operands(operand)
+
+    for call in calls:
+        if call.op in BINARY:
+            bind_operands(call)
+        elif call.op == "select" and len(call.size) == 1:
+            call.op = "select_element"
+
+
+def _batches(
+    shape: Shape, arguments: Arguments, dtype: DTypeLike
+) -> Iterator[tuple[Arguments, Any]]:
     """Yield the candidate input batches for tracing: floating-point values, then token ids."""
-    x = to_tensor(np.zeros((BATCH, *shape), np.float32)).contiguous()
+    x = to_tensor(np.zeros((BATCH, *shape), dtype)).contiguous()
     yield from ((choice, x) for choice in arguments.choices())
     if len(shape) == 1 and not arguments.fields:
         yield arguments, torch.zeros(BATCH, *shape, dtype=torch.int64)
@@ -282,11 +316,14 @@ def _check_layers(module: Any, title: str) -> None:
             )
 
 
-def _check_tensors(module: Any, weighted: list[LayerInitializer], title: str) -> None:
+def _check_tensors(
+    module: Any, weighted: list[LayerInitializer], title: str, *, strict: bool
+) -> None:
     """Reject a module if the converted layers would not train the same tensors in the same way.
 
     Raises:
-        ConfigError: A parameter is used twice, unused or frozen, or a constant would be trained.
+        ConfigError: A parameter is used twice, or a constant would be trained. With `strict`,
+            also if a parameter is unused or frozen.
     """
     same = {name: id(tensor) for name, tensor in module.named_parameters(remove_duplicate=False)}
     used = [same.get(t.name) for w in weighted for s in w.sources.values() for t in s.tensors]
@@ -298,9 +335,11 @@ def _check_tensors(module: Any, weighted: list[LayerInitializer], title: str) ->
                 raise ConfigError(what, where=title, remedy=REMEDY)
     for name, tensor in module.named_parameters():
         problem = None
-        if (count := used.count(id(tensor))) != 1:
-            problem = "is not used" if not count else "is used by several operations"
-        elif not tensor.requires_grad:
+        if used.count(id(tensor)) > 1:
+            problem = "is used by several operations"
+        elif strict and id(tensor) not in used:
+            problem = "is not used"
+        elif strict and not tensor.requires_grad:
             problem = "is excluded from training (requires_grad=False)"
         if problem:
             raise ConfigError(f"the parameter {name} {problem}", where=title, remedy=REMEDY)

@@ -62,10 +62,16 @@ def spell_sums(calls: Sequence[TracedCall]) -> None:
             if call.arguments.get("rounding_mode") is not None:
                 call.refuse("rounding_mode has no counterpart")
             other = call["other"]
+            invert = _invert_in_float64 if call.is_float64 else torch.reciprocal
             inverse = TracedCall(
-                "reciprocal", {"input": other}, full_shape(other), call.where, torch.reciprocal
+                "reciprocal", {"input": other}, full_shape(other), call.where, invert
             )
             call.op, call.arguments = "mul", {"self": call["self"], "other": inverse}
+
+
+def _invert_in_float64(input: torch.Tensor) -> torch.Tensor:
+    """Return 1 / input. `module.double()` leaves integer buffers and plain attributes unchanged."""
+    return torch.as_tensor(input, dtype=torch.float64).reciprocal()
 
 
 def _as_linear(call: TracedCall, x: Any, matrix: Any, bias: Any) -> None:

@@ -69,6 +69,7 @@ class TracedCall:
         size: Shape of the result including the batch axis. Empty if there are several results.
         where: The submodule and source line, for error messages.
         target: The PyTorch function.
+        is_float64: Whether the result has that dtype.
         varies: Whether the result depends on the module's input.
     """
 
@@ -77,6 +78,7 @@ class TracedCall:
     size: Shape = ()
     where: str = "the module"
     target: Any = None
+    is_float64: bool = False
     varies: bool = field(init=False)
 
     def __post_init__(self) -> None:
@@ -234,9 +236,10 @@ def _read(program: Any, title: str) -> tuple[TracedCall, TracedCall]:
     for node in program.graph.nodes:
         value = node.meta.get("val")
         size = tuple(value.shape) if isinstance(value, torch.Tensor) else ()
+        is_float64 = isinstance(value, torch.Tensor) and value.dtype == torch.float64
         if node.op == "placeholder":
             is_input = node.name in signature.user_inputs
-            first = TracedCall("input", {}, size, title) if is_input else first
+            first = TracedCall("input", {}, size, title, None, is_float64) if is_input else first
             known[node] = first if is_input else _tensor(program, node.name, size)
         elif node.op == "output":
             position = [spec.kind.name for spec in signature.output_specs].index("USER_OUTPUT")
@@ -248,7 +251,7 @@ def _read(program: Any, title: str) -> tuple[TracedCall, TracedCall]:
             if (same := _passed_on(name, node, arguments)) is not None:
                 known[node] = same
                 continue
-            known[node] = TracedCall(name, arguments, size, place, node.target)
+            known[node] = TracedCall(name, arguments, size, place, node.target, is_float64)
             if str(node.target).partition(".")[2].partition(".")[0].endswith("_"):
                 _refuse_change(known[node])
     return first, last
@@ -270,7 +273,8 @@ def _forget(arguments: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(given, TracedCall):
         return arguments
     size = given.size
-    blank = TracedCall("zeros", {}, size, given.where, lambda: torch.zeros(size))
+    dtype = torch.float64 if given.is_float64 else None
+    blank = TracedCall("zeros", {}, size, given.where, lambda: torch.zeros(size, dtype=dtype))
     return arguments | {"self": blank}
 
 

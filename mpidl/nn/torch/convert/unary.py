@@ -62,7 +62,8 @@ def row_norm(x: TracedOperation) -> Counterpart:
     x.refuse_unless(x["weight"] is not None, "elementwise_affine=False has no counterpart")
     eps = x["eps"]
     if x.call.op == "rms_norm":
-        layer: Layer = RMSNorm(float(np.finfo(np.float32).eps) if eps is None else eps)
+        default = np.finfo(np.float64 if x.call.is_float64 else np.float32).eps
+        layer: Layer = RMSNorm(float(default) if eps is None else eps)
     else:
         x.refuse_unless(x["bias"] is not None, "bias=False has no counterpart")
         layer = LayerNorm(eps)
