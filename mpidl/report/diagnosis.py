@@ -44,10 +44,6 @@ class Diagnosis:
     settings: NextSettings
     remedy: str = ""
 
-    def advise(self, write: WriteNextRun) -> str:
-        """Return what to try next."""
-        return f"try: {write(self.settings)}" if self.settings else self.remedy
-
 
 def write_overrides(settings: NextSettings) -> list[str]:
     """Return the arguments of `mpidl train` that apply settings."""

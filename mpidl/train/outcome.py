@@ -458,4 +458,7 @@ def log_verdict(
     settings = dict(full_names(config.to_tree()))
     if diagnosis := diagnose(curves, settings, has_schedule=parts.has_schedule):
         write_next = write_next or partial(write_train_options, Path(config.train.output))
-        logger.status(f"note: {diagnosis.what}; {diagnosis.advise(write_next)}")
+        remedy = (
+            f"try: {write_next(diagnosis.settings)}" if diagnosis.settings else diagnosis.remedy
+        )
+        logger.status(f"note: {diagnosis.what}; {remedy}")

@@ -11,7 +11,6 @@ import shlex
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -98,7 +97,9 @@ def is_limited(facts: RunFacts) -> Advice | None:
     diagnosis = diagnose(_read_curves(facts), facts.settings, has_schedule=has_schedule)
     if diagnosis is None:
         return None
-    return Advice(diagnosis.what, diagnosis.advise(partial(write_train_options, facts.folder)))
+    if not diagnosis.settings:
+        return Advice(diagnosis.what, diagnosis.remedy)
+    return Advice(diagnosis.what, f"try {write_train_options(facts.folder, diagnosis.settings)}")
 
 
 def diverges(facts: RunFacts) -> Advice | None:
