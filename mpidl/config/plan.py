@@ -262,7 +262,7 @@ class RunPlan:
             yield (
                 f"each of the {self.epochs:,} short epochs ends with a checkpoint, because "
                 f"{self._counter} may count them; train.validate_epochs = {self._sparse_epochs} "
-                "is faster"
+                "is faster, but leaves fewer to count"
             )
 
     def _find_unused_recipe(self, end: str, *, has_schedule: bool) -> Iterator[str]:

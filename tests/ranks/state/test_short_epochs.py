@@ -56,7 +56,7 @@ class Job(Observer):
         self.output = f"{folder}/short/{context.size}/{output}"
         self.evaluations, self.saves, self.step = [], [], 0
 
-    def run(self, engine, *, resume=False, callbacks=(), saving=(), **train):
+    def run(self, engine, *, resume=False, callbacks=(), saving=(), lag=0, **train):
         tree = {
             "defaults": "0.14",
             "data": {split: f"{self.folder}/{split}" for split in ("train", "validation")},
@@ -71,6 +71,7 @@ class Job(Observer):
         trainer = Trainer(config, self.context, observers=[self], callbacks=callbacks)
         trainer.prepare(resume=resume)
         self.epoch = trainer.parts.steps
+        trainer.parts.step.lag = lag
         self.result = trainer.run()
         trainer.close()
         self.buffers = ckpt.read_checkpoint(trainer.saver.files.saved).buffers
@@ -124,6 +125,14 @@ def test_the_timetable_changes_no_weights(context, folder, name):
     for other in rare, timed, counted, resumed:
         for key, values in every.buffers.items():
             np.testing.assert_array_equal(other.buffers[key], values, f"{key}, {other.output}")
+
+
+@pytest.mark.ci
+def test_flags_that_are_read_late_still_act(context, folder):
+    """On a GPU, the results of a short epoch's steps are read only at its end."""
+    engine, timed = ENGINES["full batch"], {"every_minutes": 1e-9}
+    job = Job(context, folder, "late").run(engine, saving=timed, lag=2)
+    assert job.saves == [1, 2, 3, 4, 5, 6, 7]
 
 
 @pytest.mark.ci

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from mpidl.data import LaneSampler, Loader, Reader, ShardWriter
+from mpidl.data.loading.sampler import sample_numbers
 
 X = np.random.default_rng(0).normal(size=(37, 3)).astype("f4")
 
@@ -37,3 +38,25 @@ def test_batches_depend_on_neither_ranks_nor_resuming(tmp_path, order):
             parts = [read_epochs(reader, rank, 4, (1, 4), **options) for rank in range(4)]
             joined = {step: [n for part in parts for n in part[step]] for step in parts[0]}
             assert joined == {step: whole[step] for step in whole if step >= (1, 4)}
+
+
+@pytest.mark.parametrize("order", ["blocks", "uniform", "lanes"])
+def test_a_full_batch_has_the_order_that_its_epoch_draws(order):
+    sampler = LaneSampler(len(X), len(X), 1, 3, order=order)
+    for epoch in range(3):
+        (window,) = sampler.windows(epoch)
+        drawn = [sampler.lane_order(epoch, lane)[0] for lane in sampler.lanes]
+        assert sample_numbers(window.pieces, window.rows[0]).tolist() == drawn
+
+
+def test_cached_epochs_need_no_thread_and_few_file_checks(tmp_path, monkeypatch):
+    with ShardWriter(tmp_path / "data") as writer:
+        writer.append(x=X)
+    with Reader(tmp_path / "data") as reader:
+        checked = []
+        monkeypatch.setattr(reader, "check_unchanged", lambda: checked.append(epoch))
+        with closing(Loader(reader, LaneSampler(len(X), 10))) as loader:
+            for epoch in range(160):
+                assert len(list(loader.epoch(epoch))) == 4
+                loader._pool.shutdown()
+    assert checked == [*range(101), 125, 150]
