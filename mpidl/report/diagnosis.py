@@ -302,7 +302,7 @@ def _round(value: float) -> float:
     return float(f"{value:.2g}")
 
 
-def diagnose(
+def diagnose_curves(
     curves: LearningCurves, settings: Mapping[str, Any], *, has_schedule: bool
 ) -> Diagnosis | None:
     """Return what limits a finished run, or None if its curves do not show it.

@@ -45,7 +45,7 @@ from mpidl.observe.metrics import read_metrics
 from mpidl.options import full_names
 from mpidl.report.causes import LearningCurves, list_likely_causes
 from mpidl.report.comparison import ONLY_LINEAR, BaselineComparison, choose_metric
-from mpidl.report.diagnosis import WriteNextRun, diagnose, write_train_options
+from mpidl.report.diagnosis import WriteNextRun, diagnose_curves, write_train_options
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
 from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES
@@ -456,7 +456,7 @@ def log_verdict(
     for line in comparison.list_lines(causes):
         logger.status(line)
     settings = dict(full_names(config.to_tree()))
-    if diagnosis := diagnose(curves, settings, has_schedule=parts.has_schedule):
+    if diagnosis := diagnose_curves(curves, settings, has_schedule=parts.has_schedule):
         write_next = write_next or partial(write_train_options, Path(config.train.output))
         remedy = (
             f"try: {write_next(diagnosis.settings)}" if diagnosis.settings else diagnosis.remedy

@@ -27,7 +27,7 @@ from mpidl.report.causes import (
     list_likely_causes,
     smooth_curve,
 )
-from mpidl.report.diagnosis import diagnose, write_train_options
+from mpidl.report.diagnosis import diagnose_curves, write_train_options
 from mpidl.report.facts import STEP, Rank, RunFacts
 from mpidl.usercode.code import is_code
 
@@ -94,7 +94,7 @@ def is_limited(facts: RunFacts) -> Advice | None:
     if facts.is_script or facts.comparison is None or facts.how not in ("finished", "unknown"):
         return None
     has_schedule = not facts.has_module_optimizers
-    diagnosis = diagnose(_read_curves(facts), facts.settings, has_schedule=has_schedule)
+    diagnosis = diagnose_curves(_read_curves(facts), facts.settings, has_schedule=has_schedule)
     if diagnosis is None:
         return None
     if not diagnosis.settings:

@@ -13,7 +13,7 @@ from mpidl.api.next_call import write_fit_call
 from mpidl.cli.main import main
 from mpidl.report.advice import advise
 from mpidl.report.causes import LearningCurves
-from mpidl.report.diagnosis import diagnose, name_next_run, write_train_command
+from mpidl.report.diagnosis import diagnose_curves, name_next_run, write_train_command
 from mpidl.report.facts import read_facts, read_run
 from mpidl.task import format_metric
 from mpidl.task.metrics import format_loss
@@ -54,7 +54,7 @@ def judge(training, validation=None, *, steps=2000, rate=lambda t: 0.02, setting
             records.append({"kind": "evaluation", "step": step, "loss": loss, "r2": 1 - loss})
     settings = SETTINGS | dict(settings)
     curves = LearningCurves(records, "mse", "task.linear_path" in settings)
-    result = diagnose(curves, settings, has_schedule=options.get("has_schedule", True))
+    result = diagnose_curves(curves, settings, has_schedule=options.get("has_schedule", True))
     return result and (result.what.split(":")[0].split()[-1], dict(result.settings))
 
 
