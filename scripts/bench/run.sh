@@ -66,6 +66,7 @@ bench plain-copying 600 python scripts/bench/data/plain_peers.py copying
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench accuracy 3600 python scripts/bench/accuracy.py
+bench exact-data 1200 python scripts/bench/exact.py
 bench first-step 600 python scripts/bench/first_step.py
 bench whole-command 300 python scripts/bench/overhead/command.py
 bench host-step 300 python scripts/bench/overhead/host_step.py
