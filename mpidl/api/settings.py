@@ -23,7 +23,7 @@ from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.exact import ACTIVATION, RecipeTrial, apply_exact_recipe, may_be_exact
 from mpidl.config.suggest.facts import Setting
-from mpidl.config.suggest.refine import are_small_tensors
+from mpidl.config.suggest.refine import are_small_tensors, refine_field_recipe
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import SurveyReader
@@ -388,7 +388,11 @@ def _complete(given: Tree, model: str, facts: Facts) -> Tree:
 
 
 def _add_suggestions(given: Tree, model: str, facts: Facts, *, is_sized: bool) -> Tree:
-    return _merge_blocks(given, suggest(facts, "", model, is_sized=is_sized).blocks)
+    blocks = suggest(facts, "", model, is_sized=is_sized).blocks
+    is_suggested = "optim" not in given and given.get("model", {}).keys() <= {"name"}
+    if is_suggested and has_default(given.get("defaults"), "field_recipe"):
+        blocks = refine_field_recipe(blocks, facts)
+    return _merge_blocks(given, blocks)
 
 
 def _merge_blocks(given: Tree, blocks: Sequence[Block]) -> Tree:

@@ -358,11 +358,12 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
         notes.append(WarningText(f"{problem}, {bottleneck}\n  what to do: {ONE_GRID}"))
     model = args.model or refine.refine_model(facts)
     suggestion = suggest(facts, run_name(args.data[0], args.out), model, is_sized=True)
+    blocks = refine.refine_field_recipe(suggestion.blocks, facts)
     if facts.has_patches:
-        return facts, replace(suggestion, blocks=add_patches(suggestion.blocks, facts))
+        return facts, replace(suggestion, blocks=add_patches(blocks, facts))
     with route_notes(lambda text: None), _open_training(facts) as training:  # `check` has the notes
-        advice = advise_transforms(_build_quietly(suggestion.blocks), training)
-        blocks = refine.add_transforms(suggestion.blocks, facts, advice)
+        advice = advise_transforms(_build_quietly(blocks), training)
+        blocks = refine.add_transforms(blocks, facts, advice)
         has_trial = may_be_exact(facts) and not args.model
         if has_trial and (trial := _try_recipes(facts, advice, training)):
             blocks = apply_exact_recipe(blocks, facts, trial)

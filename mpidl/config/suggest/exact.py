@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
-from mpidl.config.suggest.training import SAMPLES_A_RANK, SHORTEST
+from mpidl.config.suggest.training import BETA2, SAMPLES_A_RANK, SHORTEST
 from mpidl.storage import current_operation
 
 ACTIVATION = "silu"
@@ -79,7 +79,7 @@ def apply_exact_recipe(
         Setting("name", "adamw", "works well without much tuning"),
         Setting("lr", 0.01, "keep it for a larger batch too: a higher learning rate may diverge"),
         Setting("beta1", 0.98, "averages the gradients of more steps than the usual 0.9"),
-        Setting("beta2", 0.99, "follows a falling loss more quickly than the usual 0.999"),
+        BETA2,
         _choose_weight_decay(facts, trial),
         Setting("schedule", "cosine", "the learning rate decays to zero at the last step"),
         Setting("warmup_steps", 200, "learning rate warmup stabilizes the first steps"),

@@ -99,6 +99,7 @@ def choose_epochs(samples: int, batch: int, steps: int) -> int:
     return min(LONGEST, max(SHORTEST, math.ceil(steps / math.ceil(samples / batch))))
 
 
+BETA2 = Setting("beta2", 0.99, "follows a falling loss more quickly than the usual 0.999")
 # Commented out, and written on every machine: a login node does not have the GPUs of the job.
 PRECISION = Setting(
     "precision",

@@ -1,6 +1,7 @@
 """`init` and `fit` choose models that suit the data, and accept what the manual recommends."""
 
 import shlex
+import tomllib
 from pathlib import Path
 
 import h5py
@@ -206,3 +207,21 @@ def test_ramps_shorten_only_a_run_with_few_outputs(outputs, epochs):
     shard_arrays({"x": x, "y": np.tile(abs(x), outputs)}, 80)
     command("init data")
     assert mpidl.load_config("run.toml").train.epochs == epochs
+
+
+def test_an_fno_for_continuous_fields_gets_the_tuned_optimizer(rng):
+    x = rng.normal(size=(40, 16, 1)).astype("f4")
+    np.savez("lines.npz", x=x, y=x**2)
+    command("shard lines.npz --feature x --label y --out data")
+    command("init data")
+    tuned = {"lr": 0.01, "beta2": 0.99, "weight_decay": 0.3}
+    assert tomllib.loads(Path("run.toml").read_text())["optim"].items() >= tuned.items()
+
+    def fit(defaults, **given):
+        run = mpidl.fit("data", defaults=defaults, train={"max_steps": 1}, verbose=False, **given)
+        return run.settings["optim"]
+
+    assert fit("0.14").items() >= tuned.items()
+    assert fit("0.13")["lr"] == 0.002
+    assert fit("0.14", model={"name": "fno", "width": 8}) == fit("0.13")
+    assert fit("0.14", optim={"lr": 0.001}).get("beta2") is None
