@@ -331,7 +331,7 @@ def _add_exact_recipe(given: Tree, facts: Facts, trial: RecipeTrial | None = Non
     requested = given.get("train", {})
     # With a given number of epochs, the smaller batches of the usual recipe give more steps.
     batch = usual.global_batch if requested.keys() & {"global_batch", "epochs"} else None
-    blocks = apply_exact_recipe(suggest(facts, "").blocks, facts, trial, batch)
+    blocks = apply_exact_recipe(suggest(facts, "", "mlp").blocks, facts, trial, batch)
     tree = _merge_blocks(given, blocks)
     if requested.keys() & {"steps", "epochs"}:
         steps = usual.steps or usual.epochs * facts.samples // usual.global_batch

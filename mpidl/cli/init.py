@@ -377,7 +377,7 @@ def _try_recipes(facts: Facts, advice: TransformAdvice, training: Mixture) -> Re
     from mpidl.train.recipe_trial import try_recipes
 
     facts = replace(facts, ranks=1)
-    usual = refine.add_transforms(suggest(facts, "trial").blocks, facts, advice)
+    usual = refine.add_transforms(suggest(facts, "trial", "mlp").blocks, facts, advice)
     exact = apply_exact_recipe(usual, facts)
     return try_recipes(_build_quietly(usual), _build_quietly(exact), training)
 

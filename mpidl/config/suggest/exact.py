@@ -11,17 +11,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
+from mpidl.config.suggest.refine import are_small_tensors
 from mpidl.config.suggest.training import BETA2, SAMPLES_A_RANK, SHORTEST
 from mpidl.storage import current_operation
 
 ACTIVATION = "silu"
-BATCH = 512
+MIN_BATCH, MAX_BATCH = 32, 512
+BATCH_VALUES = 1 << 17  # inputs and outputs of a batch, which determine the time of a step
 MIN_STEPS = 12_000
 STEPS_BY_ROOT = 30  # times the square root of the samples
 WIDE = 32  # inputs and outputs together, from which narrow layers limit the precision
 MANY_SAMPLES = 10_000  # enough for wide layers
 EASY = 0.002  # trial error below which a small network is precise enough
-NARROW_WIN = 0.6  # ratio of the trial errors above which some noise is likely
+CLEAR_WIN = 0.6  # ratio of the trial errors above which some noise is likely
 NOISE_DECAY = 100  # further weight decay for such data, times the samples
 
 
@@ -39,6 +41,11 @@ class RecipeTrial:
     usual: float
     has_linear_path: bool
 
+    @property
+    def is_clear_win(self) -> bool:
+        """Whether the errors differ more than they do on data with some noise."""
+        return self.exact < CLEAR_WIN * self.usual
+
     def describe(self) -> str:
         """Return why the recipe for exact data was chosen."""
         if current_operation().encrypted_inputs:  # the configuration is never encrypted
@@ -50,8 +57,9 @@ class RecipeTrial:
 
 
 def may_be_exact(facts: Facts) -> bool:
-    """Return whether the recipe for exact data applies to the task: a regression of vectors."""
-    return facts.task == "regression" and facts.kind == "vector" and not facts.lead
+    """Return whether the recipe for exact data applies to the task."""
+    is_dense = facts.kind == "vector" or are_small_tensors(facts)
+    return facts.task == "regression" and is_dense and not facts.lead
 
 
 def apply_exact_recipe(
@@ -97,12 +105,16 @@ def _disable_linear_path(setting: Setting) -> Setting:
     return replace(setting, why="off: the trial was more precise without it", active=False)
 
 
+def _count_values(facts: Facts) -> int:
+    """Return the number of inputs and outputs of a sample."""
+    return facts.elements + sum(math.prod(label.shape) for label in facts.labels.values())
+
+
 def _choose_hidden(facts: Facts, trial: RecipeTrial | None) -> Setting:
-    outputs = sum(math.prod(label.shape) for label in facts.labels.values())
     cost = "; a solver pays for each unit in every call"
     if trial and trial.exact < EASY:
         return Setting("hidden", [32, 32], f"a small network is precise enough here{cost}")
-    if facts.elements + outputs >= WIDE and facts.samples >= MANY_SAMPLES:
+    if _count_values(facts) >= WIDE and facts.samples >= MANY_SAMPLES:
         return Setting("hidden", [128, 128], f"wide layers for many inputs and outputs{cost}")
     return Setting("hidden", [64, 64, 64], f"wider layers may be more precise{cost}")
 
@@ -110,7 +122,7 @@ def _choose_hidden(facts: Facts, trial: RecipeTrial | None) -> Setting:
 def _choose_weight_decay(facts: Facts, trial: RecipeTrial | None) -> Setting:
     decay = facts.elements / facts.samples
     why = "smooths the fit between the samples; raise it if the labels have noise"
-    if trial and trial.exact > max(EASY, NARROW_WIN * trial.usual):
+    if trial and trial.exact > EASY and not trial.is_clear_win:
         decay += NOISE_DECAY / facts.samples
         why = "the trial was close, so the labels may have some noise; lower it if they have none"
     return Setting("weight_decay", float(f"{min(0.1, decay):.1g}"), why)
@@ -118,8 +130,9 @@ def _choose_weight_decay(facts: Facts, trial: RecipeTrial | None) -> Setting:
 
 def _choose_length(facts: Facts, batch: int | None) -> tuple[Setting, Setting]:
     if batch is None:
+        largest = min(MAX_BATCH, BATCH_VALUES // _count_values(facts))
+        largest = max(largest, MIN_BATCH, 2 * SAMPLES_A_RANK * (facts.ranks or 1))
         # Equal batches, because the gradient of a small remainder would disturb a precise fit
-        largest = max(BATCH, 2 * SAMPLES_A_RANK * (facts.ranks or 1))
         batch = math.ceil(facts.samples / math.ceil(facts.samples / largest))
     per_epoch = math.ceil(facts.samples / batch)
     steps = max(MIN_STEPS, STEPS_BY_ROOT * math.sqrt(facts.samples))

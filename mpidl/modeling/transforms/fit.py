@@ -34,6 +34,7 @@ from mpidl.modeling.transforms.log import NOTHING_WIDE, fit_logs, name_logs
 from mpidl.modeling.transforms.skip import (
     CHANGE,
     LINEAR_PATH,
+    UNFITTED_DENSE_PATH,
     count_row_values,
     find_change_obstacle,
     find_linear_obstacle,
@@ -43,7 +44,7 @@ from mpidl.modeling.transforms.skip import (
 from mpidl.modeling.transforms.table import fit_table
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.log_scale import LOG, FittedLog, read_log_request
-from mpidl.task.transforms import InputTransforms, SkipSpec
+from mpidl.task.transforms import InputTransforms
 
 FORWARD_FILL = "data.forward_fill"
 FLAG_MISSING = "data.flag_missing"
@@ -146,8 +147,7 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
         linear = LINEAR_PATH in settings
         use_groups = linear and bool(config.data.use_groups)
         if _connects_all_points(config, task, training.manifest):
-            unfitted = SkipSpec({}, is_pointwise=False, spread=(1.0,))
-            task = task.with_transforms(replace(transforms, skip=unfitted))
+            task = task.with_transforms(replace(transforms, skip=UNFITTED_DENSE_PATH))
         x, y, groups = read_fitting_rows(task, training, use_groups=use_groups)
         if linear:
             available = len(training) * math.prod(task.input_shape) // x.shape[1]

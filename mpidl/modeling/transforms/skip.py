@@ -34,6 +34,7 @@ MAX_WINDOW_VALUES = 1 << 16  # of a flattened sample
 MIN_SPREAD = 1e-3  # in standard deviations; smaller units would magnify float32's rounding errors
 ROUNDING = 1e-6  # of normalized float32 inputs
 MIN_STEPS = 4  # of a window whose changes describe its state without the level
+UNFITTED_DENSE_PATH = SkipSpec({}, is_pointwise=False, spread=(1.0,))  # a row is a whole sample
 Positions = NDArray[np.int64]
 
 
@@ -175,7 +176,7 @@ def _locate_steps(task: Task) -> _Steps:
     return _Steps(*(np.array([position[number] for number in row]) for row in wanted))
 
 
-def _measure_spread(values: Matrix) -> NDArray[np.float64]:
+def measure_spread(values: Matrix) -> NDArray[np.float64]:
     """Return the root mean square of each column without its NaN; 1 if that is 0."""
     counts = np.maximum((~np.isnan(values)).sum(axis=0), 1)
     spread = np.sqrt(np.nansum(values * values, axis=0) / counts)
@@ -186,7 +187,7 @@ def _fit_change(task: Regression | Rollout, x: Matrix) -> SkipArrays:
     """Return the path that repeats the last step, for targets with their usual normalization."""
     latest, origin = _locate_steps(task)
     is_earlier = (latest != np.arange(len(latest))) & ~_find_categories(task, x)
-    scale = np.where(is_earlier, 1 / _measure_spread(x - x[:, latest]), 1.0)
+    scale = np.where(is_earlier, 1 / measure_spread(x - x[:, latest]), 1.0)
     is_visible = np.ones(len(latest))
     gain, bias = np.ones(len(origin)), np.zeros(len(origin))
     if isinstance(task, Regression):  # a target and its past may be normalized differently
@@ -246,7 +247,7 @@ def fit_skip(
         path = path._replace(weights=model.weights, bias=bias)
     spread = np.ones(1)
     if isinstance(task, Rollout) or (isinstance(task, Regression) and task.options.normalize):
-        spread = _measure_spread(y.reshape(-1, len(task.scales[1])))
+        spread = measure_spread(y.reshape(-1, len(task.scales[1])))
         path = _rescale(task, path, np.resize(spread, y.shape[1]))
     dtypes = {"latest": "<i8", "origin": "<i8", "weights": "<f8"}
     arrays = {

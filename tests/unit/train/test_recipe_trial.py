@@ -63,7 +63,9 @@ def test_noisy_data_keep_the_usual_recipe(count):
     [
         (0.1, 0.2, 0.3, RecipeTrial(0.1, 0.3, True)),
         (0.2, 0.1, 0.3, RecipeTrial(0.1, 0.3, False)),
-        (0.1, 0.2, 0.11, None),
+        (0.07, 0.2, 0.1, RecipeTrial(0.07, 0.1, True)),
+        (0.09, 0.2, 0.1, None),
+        (0.14, 0.2, 0.2, None),
         (0.008, 0.2, 0.007, RecipeTrial(0.008, 0.007, True)),
         (0.1, 0.2, [5] + [0.09] * 99, None),  # one outlier
         (0.6, 0.7, 0.9, None),
@@ -77,6 +79,7 @@ def test_the_decision(monkeypatch, with_path, without_path, usual, expected):
     assert is_exact(settings) == (expected is not None)
     if expected:
         assert ("linear_path" in settings["task"]) == expected.has_linear_path
+        assert settings["optim"]["weight_decay"] == (0.05 if expected.is_clear_win else 0.1)
         assert f"only {expected.exact} of" in Path("run.toml").read_text()
 
 
@@ -108,6 +111,13 @@ def test_gaps_and_constant_targets_do_not_hide_exact_data():
     assert not is_exact(initialize(x, 0.5 * (np.arange(len(y)) == 0)))
 
 
+@pytest.mark.parametrize("shape", [(), (3, 3)])
+def test_scalars_and_small_tensors_get_the_trial(shape):
+    x = np.random.default_rng(0).random((600, *shape))
+    y = x @ x if shape else np.sin(3 * x)
+    assert is_exact(initialize(x, y)) and is_exact(fit(x, y).settings)
+
+
 def test_an_outlier_does_not_make_noise_look_small():
     for row in (0, 300):
         x, y = draw(noise=0.5)
@@ -119,6 +129,8 @@ def test_the_network_suits_the_problem():
     x = np.random.default_rng(0).uniform(-1, 1, (10_000, 32))
     assert initialize(x[:600, :2], x[:600, 0] + x[:600, 1])["model"]["hidden"] == [32, 32]
     assert initialize(x, x[:, 0] * x[:, 1])["model"]["hidden"] == [128, 128]
+    waves = np.sin(x[:200, :1] * np.linspace(0, 3, 2047))
+    assert initialize(x[:200, :1], waves)["train"]["global_batch"] == 50  # four of at most 64
 
 
 def test_init_has_no_trial_for_a_given_model_a_tiny_table_or_classes(no_trial):
