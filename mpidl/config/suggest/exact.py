@@ -12,14 +12,14 @@ from dataclasses import dataclass, replace
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.config.suggest.refine import are_small_tensors
-from mpidl.config.suggest.training import BETA2, SAMPLES_A_RANK, SHORTEST
+from mpidl.config.suggest.training import BETA2, SAMPLES_A_RANK
 from mpidl.storage import current_operation
 
 ACTIVATION = "silu"
 MIN_BATCH, MAX_BATCH = 32, 512
 BATCH_VALUES = 1 << 17  # inputs and outputs of a batch, which determine the time of a step
-MIN_STEPS = 12_000
-STEPS_BY_ROOT = 30  # times the square root of the samples
+MIN_STEPS, MIN_WIDE_STEPS = 12_000, 10_000  # which take about the same time
+MIN_EPOCHS = 20
 WIDE = 32  # inputs and outputs together, from which narrow layers limit the precision
 MANY_SAMPLES = 10_000  # enough for wide layers
 EASY = 0.002  # trial error below which a small network is precise enough
@@ -110,11 +110,15 @@ def _count_values(facts: Facts) -> int:
     return facts.elements + sum(math.prod(label.shape) for label in facts.labels.values())
 
 
+def _is_wide(facts: Facts) -> bool:
+    return _count_values(facts) >= WIDE and facts.samples >= MANY_SAMPLES
+
+
 def _choose_hidden(facts: Facts, trial: RecipeTrial | None) -> Setting:
     cost = "; a solver pays for each unit in every call"
     if trial and trial.exact < EASY:
         return Setting("hidden", [32, 32], f"a small network is precise enough here{cost}")
-    if _count_values(facts) >= WIDE and facts.samples >= MANY_SAMPLES:
+    if _is_wide(facts):
         return Setting("hidden", [128, 128], f"wide layers for many inputs and outputs{cost}")
     return Setting("hidden", [64, 64, 64], f"wider layers may be more precise{cost}")
 
@@ -135,8 +139,8 @@ def _choose_length(facts: Facts, batch: int | None) -> tuple[Setting, Setting]:
         # Equal batches, because the gradient of a small remainder would disturb a precise fit
         batch = math.ceil(facts.samples / math.ceil(facts.samples / largest))
     per_epoch = math.ceil(facts.samples / batch)
-    steps = max(MIN_STEPS, STEPS_BY_ROOT * math.sqrt(facts.samples))
-    epochs = max(SHORTEST, math.ceil(steps / per_epoch))
+    steps = MIN_WIDE_STEPS if _is_wide(facts) else MIN_STEPS
+    epochs = max(MIN_EPOCHS, math.ceil(steps / per_epoch))
     why = f"{epochs * per_epoch:,} steps; without noise, more steps give a smaller error"
     return (
         Setting("epochs", epochs, why),

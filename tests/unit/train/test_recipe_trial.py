@@ -128,9 +128,15 @@ def test_an_outlier_does_not_make_noise_look_small():
 def test_the_network_suits_the_problem():
     x = np.random.default_rng(0).uniform(-1, 1, (10_000, 32))
     assert initialize(x[:600, :2], x[:600, 0] + x[:600, 1])["model"]["hidden"] == [32, 32]
-    assert initialize(x, x[:, 0] * x[:, 1])["model"]["hidden"] == [128, 128]
+    wide = initialize(x, x[:, 0] * x[:, 1])
+    assert wide["model"]["hidden"] == [128, 128]
+    assert (wide["train"]["epochs"], wide["train"]["global_batch"]) == (500, 500)
     waves = np.sin(x[:200, :1] * np.linspace(0, 3, 2047))
     assert initialize(x[:200, :1], waves)["train"]["global_batch"] == 50  # four of at most 64
+
+
+def test_the_length_grows_with_many_samples():
+    assert initialize(*draw(512_000))["train"]["epochs"] == 20
 
 
 def test_init_has_no_trial_for_a_given_model_a_tiny_table_or_classes(no_trial):
