@@ -144,7 +144,9 @@ def _measure_errors(config: Config, training: Mixture, sample: _Sample) -> Matri
     return np.asarray(squares * len(held_out) / np.sum(deviations**2))
 
 
-def _train(model: Model, config: Config, x: Matrix, y: Matrix, steps: int) -> None:
+def _train(
+    model: Model, config: Config, x: NDArray[np.float32], y: NDArray[np.float32], steps: int
+) -> None:
     """Train the network of a recipe for its number of steps, or as many as the trial affords."""
     ops = model.ops
     model.parameters.initialize(0)

@@ -1,7 +1,7 @@
 """The recipe for exact data: vectors that a solver has computed, which have no noise.
 
 `mpidl.train.recipe_trial` measures whether it suits a dataset. docs/design/training.md has the
-measurements behind the values.
+measurements on which the values are based.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ MIN_EPOCHS = 20
 WIDE = 32  # inputs and outputs together, from which narrow layers limit the precision
 MANY_SAMPLES = 10_000  # enough for wide layers
 EASY = 0.002  # trial error below which a small network is precise enough
+EASY_SURFACE = 0.01  # the same limit for one target of at most two inputs
 CLEAR_WIN = 0.6  # ratio of the trial errors above which some noise is likely
 NOISE_DECAY = 100  # further weight decay for such data, times the samples
 
@@ -116,7 +117,7 @@ def _is_wide(facts: Facts) -> bool:
 
 def _choose_hidden(facts: Facts, trial: RecipeTrial | None) -> Setting:
     cost = "; a solver pays for each unit in every call"
-    if trial and trial.exact < EASY:
+    if trial and trial.exact < (EASY_SURFACE if _count_values(facts) <= 3 else EASY):
         return Setting("hidden", [32, 32], f"a small network is precise enough here{cost}")
     if _is_wide(facts):
         return Setting("hidden", [128, 128], f"wide layers for many inputs and outputs{cost}")

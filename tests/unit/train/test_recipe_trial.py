@@ -127,7 +127,8 @@ def test_an_outlier_does_not_make_noise_look_small():
 
 def test_the_network_suits_the_problem():
     x = np.random.default_rng(0).uniform(-1, 1, (10_000, 32))
-    assert initialize(x[:600, :2], x[:600, 0] + x[:600, 1])["model"]["hidden"] == [32, 32]
+    assert initialize(x[:600, :4], x[:600, 0] + x[:600, 1])["model"]["hidden"] == [32, 32]
+    assert initialize(x[:600, :2], np.sin(6 * x[:600, 0]))["model"]["hidden"] == [32, 32]
     wide = initialize(x, x[:, 0] * x[:, 1])
     assert wide["model"]["hidden"] == [128, 128]
     assert (wide["train"]["epochs"], wide["train"]["global_batch"]) == (500, 500)
