@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Container
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
-
-import msgspec
 
 from mpidl import checkpoint as ckpt
 from mpidl.api.inputs.labeled import expects_axes
+from mpidl.api.inputs.named import coding_of
 from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleStorage
+from mpidl.api.inputs.tuning import TuningReader
 from mpidl.api.saved import look_at
 from mpidl.api.settings import Tree, drop_checksums, merge_settings
-from mpidl.api.trained import coding_of
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.settings import reject_hand_built
 from mpidl.comm.context import Context
-from mpidl.data.schema.field import Field, Statistics
-from mpidl.data.schema.manifest import Manifest
-from mpidl.errors import DataError
+from mpidl.config.defaults import has_default
 from mpidl.files.decoding import decode_tree
-from mpidl.task import FieldSpec, InputSpec
+from mpidl.task import InputSpec
 
 
 class Earlier:
@@ -43,37 +39,35 @@ class Earlier:
             self.spec = decode_tree(meta.inputs, InputSpec)
             self._settings = look_at(self._file).settings
 
-    def wish(self, wish: SampleOptions) -> SampleOptions:
-        """Return sample options that use the columns and classes of the earlier model."""
-        known: dict[str, Any] = {
-            name: field.reference or {} for field in self.spec.features for name in field.columns
-        }
-        coding = coding_of(self.spec) if self.spec.target.fields else None
-        missing = wish.missing or bool(self.spec.missing)
-        integers = any(field.dtype for field in self.spec.features)
-        wish = replace(wish, uses_axes=expects_axes(self.spec, self._settings.get("defaults")))
-        return replace(wish, coding=coding, known=known or None, missing=missing, integers=integers)
+    def adapt(
+        self,
+        wish: SampleOptions,
+        storage: SampleStorage,
+        defaults: str | None,
+        resources: ExitStack,
+    ) -> tuple[SampleOptions, SampleStorage]:
+        """Return options that keep the columns, the classes and the normalization of the model.
 
-    def storage(self, storage: SampleStorage) -> SampleStorage:
-        """Return storage options that keep the normalization of the earlier model."""
-        kept = [
-            (field.name, field.mean, field.std)
-            for field in (*self.spec.features, *self.spec.target.fields)
-        ]
-        return replace(storage, amend=self._amend, purpose=repr(kept))
-
-    def _amend(self, manifest: Manifest) -> Manifest:
-        fields = {
-            name: _normalized_as(field, known) if (known := self._find(name, field)) else field
-            for name, field in manifest.fields.items()
-        }
-        return msgspec.structs.replace(manifest, fields=fields)
-
-    def _find(self, name: str, field: Field) -> FieldSpec | None:
-        """Return the model's spec of a field, matched by name or as the only field of its role."""
-        known = self.spec.features if field.role == "feature" else self.spec.target.fields
-        matches = [spec for spec in known if spec.name == name]
-        return next(iter(matches or (known if len(known) == 1 else ())), None)
+        Args:
+            defaults: The value that the call has passed.
+            resources: Keeps the results of the function of --open.
+        """
+        spec, former = self.spec, self._settings.get("defaults")
+        is_newest = has_default(defaults or former, "opener_everywhere")
+        reader = TuningReader(spec, is_newest, resources)
+        known = {name: field.reference or {} for field in spec.features for name in field.columns}
+        wish = replace(
+            wish,
+            coding=coding_of(spec) if spec.target.fields else None,
+            known=known or None,
+            missing=wish.missing or bool(spec.missing),
+            integers=any(field.dtype for field in spec.features),
+            uses_axes=expects_axes(spec, former),
+            reader=reader.read,
+        )
+        kept = [(f.name, f.mean, f.std) for f in (*spec.features, *spec.target.fields)]
+        purpose = repr(kept) + (" with its plan" if is_newest else "")
+        return wish, replace(storage, amend=reader.amend, purpose=purpose)
 
     def settings(self, given: Tree, fields: Container[str]) -> Tree:
         """Return the settings of the earlier run, overridden by `given`.
@@ -102,30 +96,3 @@ class Earlier:
         tree = merge_settings(tree, given)
         tree["model"]["weights"] = str(self._file.absolute())
         return tree
-
-
-def _normalized_as(field: Field, spec: FieldSpec) -> Field:
-    """Return `field` with the mean and standard deviation that the earlier model used.
-
-    Raises:
-        DataError: The new samples have a different shape.
-    """
-    if field.shape != spec.shape:
-        raise DataError(
-            f"the samples have shape {field.shape}, but the model expects {spec.shape}",
-            where="x" if field.role == "feature" else "y",
-            remedy="give samples of that shape, or train a new model: mpidl.fit",
-            agreed=True,
-        )
-    if field.statistics is None:
-        return field
-    spec = spec.without_log()
-    center = spec.center or spec.mean
-    means = center if len(center) > 1 else ()
-    stds = spec.std if len(spec.std) > 1 else ()
-    statistics = Statistics.with_checksum(
-        math.fsum(center) / len(center), math.fsum(spec.std) / len(spec.std), means, stds
-    )
-    return msgspec.structs.replace(
-        field, statistics=statistics, missing=spec.missing or field.missing
-    )

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from mpidl.api.inputs.arrays import FEATURES, Features, is_frame, read_features
+from mpidl.api.inputs.arrays import FEATURES, Features, fetch_values, is_frame, read_features
 from mpidl.api.inputs.datasets import open_object
 from mpidl.api.inputs.labeled import (
     AS_DICT,
@@ -19,48 +20,49 @@ from mpidl.api.inputs.labeled import (
     expects_axes,
     is_xarray_dataset,
 )
-from mpidl.api.inputs.labels import LABEL, TYPE, Coding, read_labels, typed
+from mpidl.api.inputs.labels import LABEL, read_labels
+from mpidl.api.inputs.named import (
+    GivenFile,
+    as_file,
+    as_labeled_file,
+    coding_of,
+    list_typed_classes,
+)
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
-from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import ConfigError, DataError, MpidlError, ShapeError
+from mpidl.inference.custom.arrays import StepArrays
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
-from mpidl.inference.inputs.opener import ModelOpener
+from mpidl.inference.inputs.entrance import ModelOpener, NewInput, open_new, watch_ranges
 from mpidl.inference.inputs.samples import (
     RawSamples,
     SampleSource,
     as_trained,
-    follow_samples,
-    open_raw,
-    open_samples,
+    is_dataset,
 )
 from mpidl.inference.jobs.arrays import batch_size
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
-from mpidl.log import logger
-from mpidl.modeling.by_name import gather_fields, has_named_columns
-from mpidl.modeling.history.ranges import NO_RANGES, RangeWatch
-from mpidl.modeling.units import split_complex
-from mpidl.report.stored import RANGES
+from mpidl.log import WarningText, logger, route_messages
+from mpidl.modeling.by_name import (
+    describe_other_axes,
+    has_channels_first,
+    has_named_columns,
+    read_arrays,
+)
+from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.task import FieldSpec, InputSpec
+from mpidl.task.spec import reading_spec
 
+if TYPE_CHECKING:
+    from mpidl.modeling.custom.batches import BatchSource
 
-def coding_of(spec: InputSpec) -> Coding:
-    """Return the label encoding of a trained model."""
-    if spec.target.classes is None:
-        return Coding(real=spec.task != "multilabel")
-    names = spec.target.class_names
-    return Coding(classes=tuple(_typed_names(spec).tolist()) if names else ())
-
-
-def _typed_names(spec: InputSpec) -> NDArray[Any]:
-    """Return the class labels with their original Python type."""
-    names, (label,) = spec.target.class_names or (), spec.target.fields
-    return typed(names, str((label.reference or {}).get(TYPE, "str")))
+T = TypeVar("T")
 
 
 class Trained:
@@ -75,8 +77,9 @@ class Trained:
         self._context = context
         self.predictor = Predictor(path, context)
         self.spec = self.predictor.spec
-        self._ranges = RANGES.read_beside(self.predictor.path)  # None after the one warning
-        self._opener = ModelOpener(self.predictor, context)
+        self._watch = watch_ranges(self.predictor, context)  # None after the one warning
+        self._opener = ModelOpener(self.spec, context)
+        self._step_arrays = StepArrays(self.spec)
         self._has_compared_axes = False
 
     @property
@@ -85,7 +88,7 @@ class Trained:
         count = self.spec.target.classes
         if count is None or self.predictor.task.gives_tokens:
             return None
-        return _typed_names(self.spec) if self.spec.target.class_names else np.arange(count)
+        return list_typed_classes(self.spec) if self.spec.target.class_names else np.arange(count)
 
     def predict(self, x: Any) -> dict[str, NDArray[Any]]:
         """Return all predictions of the task by name, as arrays (n, ...)."""
@@ -96,13 +99,7 @@ class Trained:
             )
         with self._opening(Pair(x, None), scored=False) as samples:
             grids = OutputGrids(self.predictor.task, samples.grids)
-            watch = RangeWatch(self.predictor.task, self._ranges or NO_RANGES)
-            pieces = []
-            for passed in self._pass(samples):
-                watch.add(passed.arrays)
-                pieces.append(grids.restore(passed.predictions))
-        if watch.warn(self._context):
-            self._ranges = None
+            pieces = [grids.restore(passed.predictions) for passed in self._pass(samples)]
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
     def gradient(self, x: Any, dy: ArrayLike) -> Any:
@@ -110,7 +107,7 @@ class Trained:
         from mpidl.inference.trained_model import TrainedModel
 
         model = TrainedModel(self.predictor)
-        if _has_channels_first(tuple(getattr(x, "shape", ()))[1:], self.spec.features[0].shape):
+        if has_channels_first(tuple(getattr(x, "shape", ()))[1:], self.spec.features[0].shape):
             return np.moveaxis(model.gradient(np.moveaxis(np.asarray(x), 1, -1), dy), -1, 1)
         return model.gradient(x, dy)
 
@@ -120,27 +117,27 @@ class Trained:
         Args:
             objects: The Python objects that were passed to `fit` in this process.
         """
-        from mpidl.inference.custom.data import open_batches
         from mpidl.inference.jobs.steps import StepWork
         from mpidl.inference.runner import VALUE
 
         if _is_empty(x):  # only a call of the module would show the form of its outputs
             return np.empty(0, np.float32)
-        choice = _choose(Pair(x, None))
-        with (
-            _collate_of(objects),
-            open_batches(self.predictor, choice, self._context, scored=False) as source,
-        ):
-            outputs = StepWork(self.predictor, source, where=choice.name).compute_all()
+
+        def predict(source: BatchSource, choice: DataChoice) -> dict[str, Any]:
+            work = StepWork(self.predictor, source, where=choice.name)
+            with self._watching() as watch:
+                work.set_watch(watch)
+                return work.compute_all()
+
+        with _collate_of(objects):
+            outputs = self._run_step(predict, Pair(x, None), scored=False)
         return outputs[VALUE] if outputs.keys() == {VALUE} else outputs
 
     def evaluate(self, pair: Pair, objects: Mapping[str, Any] | None = None) -> dict[str, float]:
         """Return the loss and metrics on the labeled samples in `pair`."""
         if self.predictor.is_custom:
-            from mpidl.inference.custom.data import evaluate_custom
-
             with _collate_of(objects or {}):
-                return evaluate_custom(self.predictor, _choose(pair), self._context).record()
+                return self._run_step(self._evaluate_step, pair, scored=True)
         with self._opening(pair, scored=True) as samples:
             predictor = self.predictor
             task = predictor.task
@@ -151,77 +148,152 @@ class Trained:
                     task.add(sums, scored)
             return task.evaluation(sums).record()
 
+    def _evaluate_step(self, source: BatchSource, choice: DataChoice) -> dict[str, float]:
+        from mpidl.inference.custom.data import evaluate_batches
+
+        with self._watching() as source.watch:
+            return evaluate_batches(self.predictor, source, "", self._context).record()
+
+    def _run_step(
+        self, run: Callable[[BatchSource, DataChoice], T], pair: Pair, *, scored: bool
+    ) -> T:
+        """Run a custom step on the values as they are, or else on its trained fields."""
+        from mpidl.inference.custom.data import RawBatches, open_batches
+
+        def run_file(file: GivenFile) -> T:
+            with self._open_new(file, scored=scored) as opened:
+                name = str(file.path)
+                batches = RawBatches(self.predictor.config, cast(Source, opened.source), name)
+                return run(cast("BatchSource", batches), DataChoice(name))
+
+        def run_values(x: Any, y: Any) -> T:
+            if isinstance(x, Mapping) and not is_xarray_dataset(x):
+                x = self._step_arrays.complete(x)
+            choice = _choose(Pair(x, y))
+            with (
+                self._step_arrays.explaining(x),
+                open_batches(self.predictor, choice, self._context, scored=scored) as source,
+            ):
+                result = run(source, choice)
+            with self._watching() as watch:
+                if watch:
+                    watch.add(self._step_arrays.read(x))
+            return result
+
+        spec, (x, y) = reading_spec(self.spec), pair
+        if self.spec.step_data and _is_raw_file(x):
+            return run_file(cast(GivenFile, as_file(pair, spec)))
+        try:
+            return run_values(x, y)
+        except MpidlError as error:
+            if not self.spec.step_data or isinstance(x, str | Path | int):
+                raise
+            first = error
+        try:
+            if file := as_file(pair, spec):
+                return run_file(file)
+            if fields := _as_fields(pair, spec):
+                return run_values(fields, None)
+        except (DataError, ShapeError):
+            raise
+        except MpidlError as error:
+            what = f"{error.what}\n  with the values as they were given: {first.what}"
+            raise error.replace(what=what) from error
+        raise first
+
+    @contextmanager
+    def _watching(self) -> Iterator[RangeWatch | None]:
+        """Yield a counter of the inputs outside their training range, and then warn of them."""
+        watch = RangeWatch(self.predictor.task, self._watch.ranges) if self._watch else None
+        yield watch
+        if watch and watch.warn(self._context):
+            self._watch = None
+
     def _pass(self, samples: SampleSource) -> Iterator[Passed]:
         """Yield the batches that `mpidl predict` and `mpidl evaluate` would run."""
-        for low, high in split_ranges([(0, len(samples))], batch_size(self.predictor)):
-            yield Passed(self.predictor, samples.read(low, high), first=low)
+        with self._watching() as watch:
+            for low, high in split_ranges([(0, len(samples))], batch_size(self.predictor)):
+                arrays = samples.read(low, high)
+                if watch:
+                    watch.add(arrays)
+                yield Passed(self.predictor, arrays, first=low)
+
+    def _open_new(self, file: GivenFile, *, scored: bool) -> AbstractContextManager[NewInput]:
+        paths, opener = [file.path], self._opener
+        return open_new(
+            self.predictor, paths, self._context, file.options, scored=scored, function=opener
+        )
 
     @contextmanager
     def _opening(self, pair: Pair, *, scored: bool) -> Iterator[SampleSource]:
-        """Yield the samples. A raw file first passes through the model's function of --open."""
-        with ExitStack() as resources:
-            if isinstance(pair.x, str | Path) and not names_dataset(pair.x):
-                (path,) = resources.enter_context(self._opener.opening([Path(pair.x)]))
-                pair = Pair(path, pair.y)
-            open_pair = self._open_xarray if is_xarray_dataset(pair.x) else self._open
-            yield resources.enter_context(closing(open_pair(pair, scored=scored)))
-
-    def _open_xarray(self, pair: Pair, *, scored: bool) -> SampleSource:
-        """Open a Dataset by its axes, or as a dict if the model's release and defaults do so."""
-        if expects_axes(self.spec, self.predictor.config.defaults):
-            return self._open_by_axes(pair, scored=scored)
-        try:
-            samples = self._open(pair, scored=scored)
-        except DataError:
-            with suppress(DataError):
-                return self._open_by_axes(pair, scored=scored)
-            raise
-        if self.spec.grids and not self._has_compared_axes:
-            self._has_compared_axes = True
-            with suppress(MpidlError):
-                path, _ = LabeledSamples(pair.x, None, {}).as_file(coding_of(self.spec))
-                expected = open_raw([path], self.predictor.task, loud=False).read(0, 1)
-                actual = samples.read(0, 1)
-                names = [field.name for field in self.spec.features]
-                if not all(np.allclose(actual[n], expected[n], atol=0) for n in names):
-                    logger.warning(AS_DICT)
-        return samples
-
-    def _open_by_axes(self, pair: Pair, *, scored: bool) -> SampleSource:
-        self.predictor.follow({field.name: field.shape for field in self.spec.features})
-        labeled = LabeledSamples(*pair, as_trained(self.spec, {}))
-        return self._open_file(*labeled.as_file(coding_of(self.spec)), scored=scored)
-
-    def _open_file(self, path: Path, options: Mapping[str, Any], *, scored: bool) -> SampleSource:
-        follow_samples(self.predictor, [path], self._context, options)
-        task = self.predictor.task
-        return open_samples([path], task, self._context, scored=scored, options=options)
-
-    def _open(self, pair: Pair, *, scored: bool) -> SampleSource:
-        """Open the samples in the form that the model expects.
+        """Yield the samples in the form that a built-in task expects.
 
         Raises:
             DataError: The samples do not match the model.
         """
-        predictor, context = self.predictor, self._context
+        predictor, spec, (x, y) = self.predictor, self.spec, pair
         # An earlier call may have adapted the model to files of another grid size.
-        predictor.follow({field.name: field.shape for field in self.spec.features})
-        if names_dataset(pair.x) or (pair.y is None and _is_torch_dataset(pair.x)):
-            config, choice = predictor.config, _choose(pair)
-            return DatasetSamples(config, predictor.task, choice, context, scored=scored)
-        if isinstance(pair.x, Path):
-            options = {"label": pair.y} if isinstance(pair.y, str) else {}
-            return self._open_file(pair.x, options, scored=scored)
-        task = predictor.task
-        stored = self._table_roles()
+        predictor.follow({field.name: field.shape for field in spec.features})
+        with ExitStack() as resources:
+
+            def open_file(file: GivenFile) -> SampleSource:
+                opening = self._open_new(file, scored=scored)
+                return cast(SampleSource, resources.enter_context(opening).samples)
+
+            if names_dataset(x) or (y is None and _is_torch_dataset(x)):
+                choice = _choose(pair)
+                samples = DatasetSamples(
+                    predictor.config, predictor.task, choice, self._context, scored=scored
+                )
+                yield resources.enter_context(closing(samples))
+            elif isinstance(x, str | Path):
+                yield open_file(cast(GivenFile, as_file(pair, spec)))
+            else:
+                yield self._open_values(pair, open_file, scored=scored)
+
+    def _open_values(
+        self, pair: Pair, open_file: Callable[[GivenFile], SampleSource], *, scored: bool
+    ) -> SampleSource:
+        """Read named values like a file, unless the model's release and defaults use positions."""
+        spec = self.spec
+        is_whole = is_xarray_dataset(pair.x)
+        has_axes = is_whole or bool(describe_other_axes(spec, pair.x))
+        is_by_axes = has_axes and expects_axes(spec, self.predictor.config.defaults)
+        try:
+            if is_by_axes and (file := as_labeled_file(pair, spec)):
+                return open_file(file)
+        except DataError:
+            if is_whole:  # a DataArray has always been accepted by position, now with a warning
+                raise
+        try:
+            samples = self._open_by_position(pair, scored=scored)
+        except DataError:
+            is_series = is_frame(pair.x) and any(map(is_cut, spec.features))
+            if is_series and (file := as_file(pair, spec)):
+                return open_file(file)
+            with suppress(DataError):
+                if file := as_labeled_file(pair, spec):
+                    return open_file(file)
+            raise
+        if is_whole and spec.grids and not self._has_compared_axes:
+            self._has_compared_axes = True
+            with suppress(MpidlError):
+                path, _ = LabeledSamples(pair.x, None, {}).as_file(coding_of(spec))
+                with route_messages(None), open_new(self.predictor.task, [path]) as opened:
+                    expected, actual = opened.read(1), samples.read(0, 1)
+                names = [field.name for field in spec.features]
+                if not all(np.allclose(actual[n], expected[n], atol=0) for n in names):
+                    logger.warning(AS_DICT)
+        return samples
+
+    def _open_by_position(self, pair: Pair, *, scored: bool) -> SampleSource:
+        """Open arrays, or a table of finished samples."""
+        predictor = self.predictor
         x, y = take_column(pair)
-        integers = task.gives_tokens or self.spec.apart
-        is_table = bool(stored.known) and is_frame(x)  # which the table reader parses
-        has_one_array = isinstance(x, Mapping) and len(x) == len(self.spec.features) == 1
-        if not (is_table or has_one_array) and has_named_columns(self.spec, self.spec.features, x):
-            x = gather_fields(self.spec, self.spec.features, x)
-        x = self._without_complex(x)
-        features = read_features(x, stored.known, tokens=integers, stored=stored)
+        features = self._read_features(x)
+        for note in features.notes:
+            if isinstance(note, WarningText):
+                logger.warning(note)
         remedy = 'train the model with missing="mean", or leave such samples out'
         check_complete(features, None, missing=bool(self.spec.missing), remedy=remedy)
         arrays = self._fitting(features)
@@ -247,6 +319,24 @@ class Trained:
         )
         return RawSamples(source, predictor.task, "x", scored=scored)
 
+    def _read_features(self, x: Any) -> Features:
+        """Return the arrays under the names of the model's fields, with the dtypes of `fit`."""
+        spec, stored = self.spec, self._table_roles()
+        integers = self.predictor.task.gives_tokens or spec.apart
+        if is_frame(x) and (stored.known or not has_named_columns(spec, spec.features, x)):
+            features = read_features(x, stored.known, stored=stored)  # by the table reader
+            return replace(features, arrays={spec.features[0].name: features.arrays[FEATURES]})
+        if isinstance(x, Mapping):
+            is_sole = len(x) == len(spec.features) == 1
+            x = {spec.features[0].name if is_sole else name: fetch_values(x[name]) for name in x}
+        try:
+            arrays = read_arrays(spec, fetch_values(x), spec.features, is_lenient=True)
+        except ShapeError as error:
+            raise DataError(
+                error.what, where="x", column=error.column, remedy=error.remedy
+            ) from None
+        return read_features(arrays, tokens=integers)
+
     def _table_roles(self) -> Roles:
         """Return the column names and types of the table that the model was trained on."""
         if not any(field.columns for field in self.spec.features):
@@ -258,26 +348,11 @@ class Trained:
         return next((field.name for field in self.spec.target.fields), LABEL)
 
     def _fitting(self, features: Features) -> Arrays:
-        """Rename and reshape the arrays to match the model's input fields."""
+        """Return the arrays in the shapes of the model, which follows their grid size."""
         given = features.arrays
-        wanted = self.spec.features
-        if len(wanted) == 1 and len(given) == 1:
-            given = {wanted[0].name: next(iter(given.values()))}
-        for field in wanted:
-            if field.name not in given:
-                remedy = f"give x={{{field.name!r}: ..., ...}}"
-                raise DataError(
-                    f"x has no field {field.name!r}, which the model needs",
-                    where="x",
-                    column=field.name,
-                    remedy=remedy,
-                )
         if features.columns:  # which are compared by their names
-            return {field.name: given[field.name] for field in wanted}
-        shapes = {field.name: given[field.name].shape[1:] for field in wanted}
-        for field in wanted:
-            if _has_channels_first(shapes[field.name], field.shape):
-                shapes[field.name] = field.shape
+            return dict(given)
+        shapes = {name: array.shape[1:] for name, array in given.items()}
         first = self.spec.gridded_features[0]
         if self.spec.apart or len(shapes[first.name]) == len(first.shape):
             self._follow(shapes)
@@ -298,19 +373,6 @@ class Trained:
                 remedy=f"give samples of that shape ({error.what})",
             ) from error
 
-    def _without_complex(self, x: object) -> object:
-        """Return `x` with its complex arrays in the form in which a dataset stores them."""
-
-        def convert(value: object, field: FieldSpec | None) -> object:
-            if field and isinstance(value, np.ndarray) and value.dtype.kind == "c":
-                return split_complex(value, field)
-            return value
-
-        fields = {field.name: field for field in self.spec.features}
-        if isinstance(x, Mapping):
-            return {name: convert(value, fields.get(name)) for name, value in x.items()}
-        return convert(x, self.spec.features[0])
-
 
 def _is_empty(x: object) -> bool:
     """Return whether `x` is an array, a table, a list or a dict of these, without samples."""
@@ -321,8 +383,26 @@ def _is_empty(x: object) -> bool:
     return isinstance(x, Sized) and not isinstance(x, str) and not len(x)
 
 
-def _has_channels_first(actual: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
-    return actual != wanted and len(actual) == 3 and (*actual[1:], actual[0]) == wanted
+def _is_raw_file(x: object) -> bool:
+    is_path = isinstance(x, str | Path) and not names_dataset(x) and Path(x).exists()
+    return is_path and not is_dataset([Path(str(x))])
+
+
+def _as_fields(pair: Pair, spec: InputSpec) -> dict[str, Any] | None:
+    """Return an array, or a dict of a table's windows, under the names of a step's fields."""
+    x, y = pair
+    labels = [field.name for field in spec.target.fields]
+    if isinstance(x, Mapping) and has_named_columns(spec, spec.features, x):
+        arrays = read_arrays(spec, x, spec.features)
+        fields = {f.name: arrays[f.name].astype(f.fill_array.dtype) for f in spec.features}
+        fields |= {name: x[name] for name in labels if name in x}
+    elif isinstance(x, Mapping) and y is not None:
+        fields = dict(x)
+    elif hasattr(x, "__array__") and not is_frame(x) and len(spec.features) == 1:
+        fields = {spec.features[0].name: x}
+    else:
+        return None
+    return fields if y is None else fields | dict.fromkeys(labels, y)
 
 
 def _is_torch_dataset(x: Any) -> bool:
@@ -345,7 +425,7 @@ def _collate_of(objects: Mapping[str, Any]) -> AbstractContextManager[None]:
 
 
 def _shaped(array: NDArray[Any], field: FieldSpec) -> NDArray[Any]:
-    """Return samples in the model's input shape, transposing channels-first images.
+    """Return samples in the model's input shape.
 
     Raises:
         DataError: The samples have a different shape.
@@ -355,8 +435,6 @@ def _shaped(array: NDArray[Any], field: FieldSpec) -> NDArray[Any]:
         return array
     if actual == (1,) and wanted == ():
         return array[:, 0]
-    if _has_channels_first(actual, wanted):
-        return np.moveaxis(array, 1, -1)
     is_single_sample = array.shape in (wanted, (*wanted, 1))
     raise DataError(
         f"the samples have shape {actual}, but the model takes {wanted}",

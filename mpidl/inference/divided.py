@@ -110,6 +110,7 @@ class DividedPredictor(Predictor):
         self, arrays: Arrays, out: NDArray[np.float32] | None = None
     ) -> NDArray[np.float32]:
         """Run a forward pass on all ranks that hold the model. Call it on the first only."""
+        arrays = self._read_fields(arrays)
         raw = self.task.features(arrays)  # validates before the other ranks are involved
         result = np.empty((len(raw[0]), *self.shape), np.float32) if out is None else out
         self.pass_samples({field.name: arrays[field.name] for field in self.spec.features}, result)

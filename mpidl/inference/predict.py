@@ -14,12 +14,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.backend import Ops
+from mpidl.backend import Array, Ops
 from mpidl.comm.context import Context, init
 from mpidl.config import Config
 from mpidl.data.custom.dataset import Collate, collate_samples
 from mpidl.data.custom.dropping import unmarked
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.missing import are_all_finite
 from mpidl.data.sources.image_decoding import ImageOptions, ImageReader
 from mpidl.errors import ConfigError
 from mpidl.generation.completion import TextGenerator, find_language_model
@@ -27,10 +28,13 @@ from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import Engine, MakeDecoder
 from mpidl.generation.text import Coder, model_eos_tokens
 from mpidl.inference.any_model import open_loaded_model
+from mpidl.inference.custom.arrays import StepArrays
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.loaded import LoadedModel, Replicated
 from mpidl.inference.source import ModelOptions
+from mpidl.log import logger
 from mpidl.modeling.build import build_loss
+from mpidl.modeling.by_name import as_samples, count_field_samples, read_arrays
 from mpidl.modeling.datasets import open_collate
 from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.modeling.inputs import Inputs
@@ -220,6 +224,29 @@ class Predictor:
         """Return the shape of the model's output for one sample."""
         return self.through.output_shape
 
+    def _read_fields(self, arrays: Arrays) -> Arrays:
+        """Return a batch whose inputs are plain arrays with the training means in their gaps."""
+        fields = self.spec.features
+        read = read_arrays(self.spec, arrays, fields, is_lenient=True)
+        for field in fields:
+            shape = read[field.name].shape[1:]
+            if shape == field.shape and field.missing and not are_all_finite(read[field.name]):
+                read[field.name] = field.impute(read[field.name])
+            elif shape != field.shape and sorted(shape) == sorted(field.shape):
+                logger.warning(
+                    f"{field.name!r} is reshaped from {shape} to {field.shape}\n"
+                    "  what to do: transpose its axes to that shape"
+                )
+        return {**arrays, **read} if isinstance(arrays, dict) else read
+
+    def _encode_arrays(self, arrays: Arrays) -> Array:
+        arrays = self._read_fields(arrays)
+        try:
+            return self.inputs.features(arrays)
+        except ValueError:
+            count_field_samples(arrays, self.spec.features)  # raises an error that names the field
+            raise
+
     def outputs(
         self, arrays: Arrays, out: NDArray[np.float32] | None = None
     ) -> NDArray[np.float32]:
@@ -231,7 +258,7 @@ class Predictor:
         """
         self.reject_custom("pass arrays to")
         with self._predictor_lock:
-            x = self.inputs.features(arrays)
+            x = self._encode_arrays(arrays)
             # A module may fail on an empty batch.
             if not len(x) and not self.model.parameters.gathers_in_passes:
                 return np.empty((0, *self.shape), self.task.dtype) if out is None else out
@@ -249,7 +276,7 @@ class Predictor:
             layer: Name of the layer.
         """
         with self._predictor_lock:
-            x = network_inputs(self.task.with_skip(self.model), self.inputs.features(arrays))
+            x = network_inputs(self.task.with_skip(self.model), self._encode_arrays(arrays))
             outputs = self.model.forward(x, until=layer)[0]
             return np.array(self.ops.to_host(outputs), self.task.dtype)
 
@@ -307,10 +334,12 @@ class Predictor:
 
     @property
     def image_options(self) -> ImageOptions:
-        """The size and colors to which the images of a fine-tuned model's data were converted."""
-        return getattr(
-            self._predictor_source.pretrained, "image_options", ImageOptions(colors="rgb")
-        )
+        """The size and colors to which the images of the training data were converted."""
+        fields = self.spec.step_data.fields if self.spec.step_data else {}
+        known = (fields["image"].reference or {}) if "image" in fields else {}
+        size = str(known.get("image_size", "")) or None
+        options = ImageOptions(size=size, colors="gray" if known.get("colors") == "gray" else "rgb")
+        return getattr(self._predictor_source.pretrained, "image_options", options)
 
     @cached_property
     def sole_argument(self) -> str:
@@ -370,9 +399,10 @@ class Predictor:
         if self.is_custom:
             from mpidl.inference.runner import convert_field
 
+            record = self._step_arrays.complete(record, has_batch_axis=False)
             return PreparedRecord({name: convert_field(value) for name, value in record.items()})
         names = [field.name for field in self.spec.features if field.name in record]
-        arrays = {name: np.asarray(record[name])[None] for name in names}
+        arrays = self._read_fields({name: as_samples(record[name], name)[None] for name in names})
         self.task.features(arrays)  # validates them
         return PreparedRecord(arrays)
 
@@ -397,6 +427,10 @@ class Predictor:
             return stack_fields(inputs)
         items = list(map(remove_names, inputs))
         return unmarked(collate_samples(self._collate, items, list(samples), "the records"))
+
+    @cached_property
+    def _step_arrays(self) -> StepArrays:
+        return StepArrays(self.spec)
 
     @cached_property
     def _collate(self) -> Collate | None:
@@ -430,9 +464,9 @@ class Predictor:
                 return self._predictor_source.runner.run(
                     self._predictor_source.pretrained.predict_inputs, batch, position
                 )
-            return self._predictor_source.runner.split_rows(
-                self._predictor_source.runner.predict(batch, position), len(records)
-            )
+            runner = self._predictor_source.runner
+            with self._step_arrays.explaining(batch):
+                return runner.split_rows(runner.predict(batch, position), len(records))
 
     def predict_batch(self, batch: Any, samples: Sequence[int]) -> dict[str, OutputColumn]:
         """Return the outputs of a model with `is_custom` for a collated batch of a dataset."""

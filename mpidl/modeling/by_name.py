@@ -1,24 +1,34 @@
-"""Builds a model's inputs from named columns, and splits its outputs by name."""
+"""Reads a model's inputs from a program's arrays and columns, and splits its outputs by name."""
 
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import accumulate
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from mpidl.comm.transport import array_module, is_device
+from mpidl.data.schema.column_units import describe_other_units, list_units
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.grid import NO_GRIDS, FieldGrid
+from mpidl.data.schema.grid_comparison import TRAINING_DATA
+from mpidl.data.schema.missing import fill_masked
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ranges import Indices
 from mpidl.errors import DataError, ShapeError, nearest
+from mpidl.log import logger
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.columns import ModelColumn, list_columns
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
+
+if TYPE_CHECKING:
+    from xarray import DataArray
 
 NamedValues = Mapping[str, ArrayLike]
 MAX_LISTED = 50  # names in an error
@@ -26,15 +36,161 @@ MAX_LISTED = 50  # names in an error
 
 def as_samples(value: object, name: str) -> np.ndarray:
     """Return a host or device array. Masked values become NaN."""
-    if isinstance(value, np.ma.MaskedArray):
-        return np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
-    if is_device(value):
+    if type(value) is np.ndarray or is_device(value):
         return cast(np.ndarray, value)
     try:
-        return np.asarray(value)
+        return np.asarray(fill_masked(value))
     except ValueError:
         what = f"the samples of {name!r} must have one shape"
         raise ShapeError(what, column=name, remedy="make one call for each size") from None
+
+
+def read_arrays(
+    spec: InputSpec, batch: object, fields: Sequence[FieldSpec], *, is_lenient: bool = False
+) -> Arrays:
+    """Return the arrays of `fields` by name, with NaN for all missing values.
+
+    Every array that a program gives to a trained model passes through this function.
+
+    Args:
+        batch: An array, or a dict, DataFrame or Dataset of whole fields or of their columns.
+        is_lenient: Transpose images with their channels first, and only warn of a field that is
+            a table with other columns.
+
+    Raises:
+        DataError: A field is missing, or does not hold real numbers.
+    """
+    if type(batch) is not np.ndarray:
+        warn_of_other_labels(spec, batch, fields)
+    if has_named_columns(spec, fields, batch):
+        batch = gather_fields(spec, fields, batch)
+    elif type(batch) is np.ndarray or not isinstance(batch, Mapping):
+        batch = {fields[0].name: batch}
+    arrays = {}
+    for field in fields:
+        value = batch.get(field.name)
+        if value is None:
+            names = ", ".join(field.name for field in fields)
+            what = f"the field {field.name!r} is missing"
+            raise DataError(what, column=field.name, remedy=f"pass a dict with {names}")
+        if field.columns and tuple(getattr(value, "columns", field.columns)) != field.columns:
+            what = f"the table must have exactly the columns {', '.join(field.columns)}"
+            if not is_lenient:
+                raise DataError(what, column=field.name, remedy="select them in this order")
+            _warn_once(spec, f"{what}, but its columns are taken by position")
+        array = as_samples(value, field.name)
+        if array.dtype.kind == "c":
+            array = split_complex(array, field)
+        elif array.dtype.kind == "O":
+            with suppress(TypeError, ValueError):
+                array = array.astype(np.float64)  # None becomes NaN
+        if array.dtype.kind not in "fiub" or not array.ndim:
+            what = f"{field.name!r} must be an array of real numbers, got {array.dtype}"
+            raise DataError(what, column=field.name, remedy="pass an array (n, ...)")
+        if array.shape == (0,) or (field.shape in ((), (1,)) and array.size == len(array)):
+            array = array.reshape(len(array), *field.shape)
+        elif is_lenient and has_channels_first(array.shape[1:], field.shape):
+            array = array.transpose(0, 2, 3, 1)
+        if (codes := spec._missing_codes.get(field.name)) is not None:
+            array = _replace_codes(array, codes)
+        arrays[field.name] = array
+    return arrays
+
+
+def _replace_codes(array: np.ndarray, codes: np.ndarray) -> np.ndarray:
+    """Replace the numbers of --missing-value by NaN."""
+    if codes.shape[1] > 1 and array.shape[-1] != codes.shape[1]:
+        return array
+    xp = array_module(array)
+    for row in codes.astype(array.dtype) if array.dtype.kind == "f" else codes:
+        if (is_code := array == xp.asarray(row)).any():
+            array = xp.where(is_code, np.nan, array)
+    return array
+
+
+def has_channels_first(actual: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
+    """Return whether a sample has the wanted shape only after moving its first axis to the end."""
+    return actual != wanted and len(actual) == 3 and (*actual[1:], actual[0]) == wanted
+
+
+def split_complex(array: np.ndarray, field: FieldSpec) -> np.ndarray:
+    """Return complex samples as a dataset stores them, with a last axis (real, imaginary).
+
+    Raises:
+        DataError: The field has no such axis.
+    """
+    if field.shape[-1:] != (2,) or array.ndim != len(field.shape):
+        raise DataError(
+            f"{field.name!r} is complex with the shape {array.shape}, but the model takes real "
+            f"samples of shape {field.shape}",
+            column=field.name,
+            remedy="pass real values, or complex samples of the shape that the writer got",
+        )
+    parts: np.ndarray = array_module(array).stack([array.real, array.imag], axis=-1)
+    return parts
+
+
+def count_field_samples(arrays: Arrays, fields: Sequence[FieldSpec]) -> int:
+    """Return the number of samples, or raise `ShapeError` if an array does not fit its field."""
+    count = len(arrays[fields[0].name])
+    for field in fields:
+        if (shape := arrays[field.name].shape) != (count, *field.shape):
+            expected = ", ".join(map(str, ("n", *field.shape)))
+            remedy = "give all fields the same number of samples; for one sample, x[None]"
+            if len(fields) > 1 and len(shape) <= min(2, len(field.shape)):
+                remedy += "; Normalization(constants=...) declares a number beside a field"
+            what = f"{field.name!r} must have the shape ({expected}), got {shape}"
+            raise ShapeError(what, column=field.name, remedy=remedy)
+    return count
+
+
+def warn_of_other_labels(spec: InputSpec, batch: object, fields: Sequence[FieldSpec]) -> None:
+    """Warn if xarray's axes or units contradict reading values by position."""
+    if not (given := _select_labeled(batch, fields)):
+        return
+    units = {name: str(array.attrs.get("units", "")) for name, array in given.items()}
+    known = {field.name: field.units or "" for field in fields} | list_units(spec.plan)
+    for text in describe_other_units(units, known, "x", TRAINING_DATA, "the input"):
+        _warn_once(spec, text)
+    if difference := describe_other_axes(spec, given):
+        remedy = "give it the order of the training data"
+        _warn_once(spec, f"x is read by position, but {difference}\n  what to do: {remedy}")
+
+
+def describe_other_axes(spec: InputSpec, batch: object) -> str:
+    """Return how xarray's axes or coordinates have another order than in training, or ""."""
+    given = _select_labeled(batch, spec.features)
+    for name, grid in (spec.grids or NO_GRIDS).fields.items():
+        if name in given and (difference := _compare_axes(given[name], grid)):
+            return f"{name!r} {difference}"
+    return ""
+
+
+def _select_labeled(batch: object, fields: Sequence[FieldSpec]) -> dict[str, DataArray]:
+    if (labeled := getattr(sys.modules.get("xarray"), "DataArray", None)) is None:
+        return {}
+    values = batch if isinstance(batch, Mapping) else {fields[0].name: batch}
+    return {name: value for name, value in values.items() if isinstance(value, labeled)}
+
+
+def _warn_once(spec: InputSpec, text: str) -> None:
+    if text not in spec._given_warnings:
+        spec._given_warnings.add(text)
+        logger.warning(text)
+
+
+def _compare_axes(array: DataArray, grid: FieldGrid) -> str:
+    dims = tuple(map(str, array.dims[1:]))
+    if len(dims) != len(grid.names):
+        return ""
+    if any(dim != name and dim in grid.names for dim, name in zip(dims, grid.names, strict=True)):
+        return f"has the axes {', '.join(dims)} instead of {', '.join(grid.names)}"
+    for axis, dim in enumerate(dims):
+        if dim == grid.names[axis] and dim in array.coords and grid.along(axis):
+            trained, given = grid.array(dim).ravel(), array[dim].to_numpy()
+            if given.shape == trained.shape and (given.argsort() != trained.argsort()).any():
+                return f"has its coordinate {dim!r} in another order than {TRAINING_DATA}"
+    return ""
 
 
 def list_given_names(batch: object) -> list[str]:

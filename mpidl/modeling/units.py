@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -12,9 +12,9 @@ from mpidl.backend import Array
 from mpidl.comm.transport import array_module, is_device
 from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.field import Arrays
-from mpidl.errors import DataError, ShapeError
+from mpidl.errors import DataError
 from mpidl.log import logger
-from mpidl.modeling.by_name import as_samples, gather_fields, has_named_columns
+from mpidl.modeling.by_name import count_field_samples
 from mpidl.modeling.inputs import Inputs, Scale
 from mpidl.modeling.lock import CopyableLock
 from mpidl.nn import Model
@@ -63,23 +63,6 @@ def warn_of_amplified_rounding(task: Task) -> None:
                 "  what to do: omit this input, or round it to a constant in the training data"
             )
             break
-
-
-def split_complex(array: np.ndarray, field: FieldSpec) -> np.ndarray:
-    """Return complex samples as a dataset stores them, with a last axis (real, imaginary).
-
-    Raises:
-        DataError: The field has no such axis.
-    """
-    if field.shape[-1:] != (2,) or array.ndim != len(field.shape):
-        raise DataError(
-            f"{field.name!r} is complex with the shape {array.shape}, but the model takes real "
-            f"samples of shape {field.shape}",
-            column=field.name,
-            remedy="pass real values, or complex samples of the shape that the writer got",
-        )
-    parts: np.ndarray = array_module(array).stack([array.real, array.imag], axis=-1)
-    return parts
 
 
 def host_array(value: object) -> np.ndarray:
@@ -165,49 +148,6 @@ class UnitConverter:
         self._scale.apply(raw, x)
         return x if self.spec.shape else x.reshape(-1)
 
-    def read(self, batch: RawBatch, fields: Sequence[FieldSpec]) -> Arrays:
-        """Return the arrays of `fields` by name.
-
-        Raises:
-            DataError: A field is missing, or does not hold real numbers.
-        """
-        if has_named_columns(self.spec, fields, batch):
-            batch = gather_fields(self.spec, fields, batch)
-        elif type(batch) is np.ndarray or not isinstance(batch, Mapping):
-            batch = {fields[0].name: batch}
-        arrays = {}
-        for field in fields:
-            value = batch.get(field.name)
-            if value is None:
-                names = ", ".join(field.name for field in fields)
-                what = f"the field {field.name!r} is missing"
-                raise DataError(what, column=field.name, remedy=f"pass a dict with {names}")
-            if field.columns and tuple(getattr(value, "columns", field.columns)) != field.columns:
-                what = f"the table must have exactly the columns {', '.join(field.columns)}"
-                raise DataError(what, column=field.name, remedy="select them in this order")
-            array = value if type(value) is np.ndarray else as_samples(value, field.name)
-            if array.dtype.kind == "c":
-                array = split_complex(array, field)
-            if array.dtype.kind not in "fiub" or not array.ndim:
-                what = f"{field.name!r} must be an array of real numbers, got {array.dtype}"
-                raise DataError(what, column=field.name, remedy="pass an array (n, ...)")
-            if array.shape == (0,) or (field.shape in ((), (1,)) and array.size == len(array)):
-                array = array.reshape(len(array), *field.shape)
-            arrays[field.name] = array
-        return arrays
-
-    def _count_samples(self, arrays: Arrays, fields: Sequence[FieldSpec]) -> int:
-        count = len(arrays[fields[0].name])
-        for field in fields:
-            if (shape := arrays[field.name].shape) != (count, *field.shape):
-                expected = ", ".join(map(str, ("n", *field.shape)))
-                remedy = "give all fields the same number of samples; for one sample, x[None]"
-                if len(fields) > 1 and len(shape) <= min(2, len(field.shape)):
-                    remedy += "; Normalization(constants=...) declares a number beside a field"
-                what = f"{field.name!r} must have the shape ({expected}), got {shape}"
-                raise ShapeError(what, column=field.name, remedy=remedy)
-        return count
-
     def impute(self, arrays: Arrays) -> Arrays:
         """Return the input fields on the host, with NaN replaced as in training."""
         complete = {}
@@ -220,9 +160,9 @@ class UnitConverter:
         return complete
 
     def to_inputs(self, arrays: Arrays) -> Array:
-        """Return the network's input for the result of `read`. The next call may overwrite it."""
+        """Return the network's input for `read_arrays`. The next call may overwrite it."""
         self.ops._use_device()
-        self._count_samples(arrays, self.spec.features)
+        count_field_samples(arrays, self.spec.features)
         if self._scale is not None:
             ops = self.ops
             moved = {
@@ -234,8 +174,8 @@ class UnitConverter:
         return self._inputs.features(self.impute(arrays))
 
     def to_targets(self, arrays: Arrays) -> Array:
-        """Return the targets of the loss for the result of `read`."""
-        count = self._count_samples(arrays, self.spec.target.fields)
+        """Return the targets of the loss for the result of `read_arrays`."""
+        count = count_field_samples(arrays, self.spec.target.fields)
         targets = self.task.targets({name: host_array(array) for name, array in arrays.items()})
         if math.prod(targets.shape[1:]) == math.prod(self.model.output_shape):
             targets = targets.reshape(count, *self.model.output_shape)

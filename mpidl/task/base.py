@@ -39,7 +39,7 @@ from mpidl.task.log_metrics import MedianRelativeError, mark_as_log
 from mpidl.task.log_scale import LogScale
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
 from mpidl.task.metrics import Scored as Scored
-from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
+from mpidl.task.spec import CUSTOM, FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
 from mpidl.task.transforms import InputTransforms
 from mpidl.task.variables import TargetVariable, list_quantities
 
@@ -213,6 +213,8 @@ class Task(ABC):
         Missing targets become NaN if the task can ignore them, even if the training data had no
         missing targets.
         """
+        if self.spec.task == CUSTOM:
+            return {name: field.instead for name, field in fields.items()}
         fill_values = dict(self.spec.missing)
         names = [target.name for target in self.spec.target.fields if target.name in fields]
         if self.leaves_out:

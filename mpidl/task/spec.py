@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
+from itertools import zip_longest
 from typing import Any, Literal
 
 import msgspec
@@ -17,6 +19,7 @@ from mpidl.data.schema.field import Arrays, Field, is_cut, refuse_other
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.schema.manifest import Manifest, require_dense
 from mpidl.data.schema.plan import (
+    OPEN,
     AxisNames,
     OpenerPlan,
     ReadingPlan,
@@ -291,6 +294,21 @@ class StepData(msgspec.Struct, frozen=True):
         """Return the fields that have a role."""
         return {name: field for name, field in self.fields.items() if field.role == role}
 
+    def missing_in(self, fields: Mapping[str, Field]) -> dict[str, Numbers]:
+        """Return the values that replace missing elements: the training means, if they fit."""
+        values = {name: field.instead for name, field in fields.items()}
+        for name in fields.keys() & self.fields.keys():
+            trained, field = self.fields[name], fields[name]
+            fits = len(trained.instead) == 1 or trained.shape[-1:] == field.shape[-1:]
+            if trained.missing and fits and not field.ragged:
+                values[name] = trained.instead
+        return values
+
+    @property
+    def has_images(self) -> bool:
+        """Whether an input comes from image files."""
+        return any("colors" in (field.reference or {}) for field in self.select("feature").values())
+
     @property
     def is_table(self) -> bool:
         """Whether the inputs are a table's numbers, categories or lists, and no text or images."""
@@ -507,10 +525,54 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         targets = {field.name: (math.nan,) for field in self.target.fields if field.present < 1}
         return {**targets, **{f.name: f.fill_values for f in self.features if f.missing}}
 
+    @cached_property
+    def _missing_codes(self) -> dict[str, NDArray[np.float64]]:
+        """The numbers of --missing-value as (codes, columns or 1), for each imputed input."""
+        plan = self.plan or OPEN
+        found = {}
+        for field in self.features:
+            names = field.columns or (field.name,)
+            columns = [_list_codes(plan, name) for name in names] if field.missing else []
+            if any(columns):
+                found[field.name] = np.array(list(zip_longest(*columns, fillvalue=math.nan)))
+        return found
+
+    @cached_property
+    def _given_warnings(self) -> set[str]:
+        """The warnings about new input so far, which a solver's loop must not repeat."""
+        return set()
+
     @property
     def feature_names(self) -> str:
         """The comma-separated names of the input fields, for messages."""
         return ", ".join(field.name for field in self.features)
+
+
+def _list_codes(plan: ReadingPlan, name: str) -> list[float]:
+    """Return the numbers that mark missing values in an array or a numeric column."""
+    cells = plan.missing_in(name)
+    if plan.columns:
+        column = plan.column(name)
+        cells = (*plan.missing, *column.missing) if column.kind == "number" else ()
+    codes = []
+    for cell in cells:
+        with suppress(ValueError):
+            codes.append(float(cell))
+    return codes
+
+
+def reading_spec(spec: InputSpec) -> InputSpec:
+    """Return the spec by which new input is read.
+
+    For a custom step on a stored dataset, it has all features and labels, as a built-in task would.
+    """
+    if not (trained := spec.step_data):
+        return spec
+    features = tuple(FieldSpec.of(*item) for item in trained.select("feature").items())
+    target = TargetSpec()
+    for name, label in trained.select("label").items():  # a table has at most one
+        target = TargetSpec((FieldSpec.of(name, label),), label.classes, label.class_names)
+    return InputSpec(CUSTOM, features, target, plan=trained.plan, grids=spec.grids)
 
 
 def _normalized_as(

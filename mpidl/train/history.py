@@ -56,13 +56,13 @@ def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context:
 def store_ranges(parts: Parts) -> None:
     """Store the ranges of a table's columns for `predict`. On one rank; a failure is a note."""
     config = parts.plan.config
-    if config.privacy.is_on or config.data.custom_splits or parts.task.spec.task == CUSTOM:
+    if config.privacy.is_on or config.data.custom_splits:
         return
     # Reading a few rows of a large dataset of 0.5.0 would hash each of their shards.
     readers = readers_of(parts.data.train)
     if any(reader.verifies_on_read and not reader.manifest.shards[0].index for reader in readers):
         return
-    if not parts.model.takes_ids:
+    if parts.task.spec.task == CUSTOM or not parts.model.takes_ids:
         try:
             RANGES.write(Path(config.train.output), measure_ranges(parts.task, parts.data.train))
         except Exception as error:  # the run has finished, and `predict` works without ranges

@@ -150,7 +150,11 @@ def test_the_short_run_names_existing_tests():
     for entry in " ".join([*short.SUBJECTS.values(), short.LEFT_OUT]).split():
         file, _, function = entry.partition("::")
         path = ROOT / "tests" / file
-        assert path.is_dir() or f"def {function}" in path.read_text(), entry
+        if not path.is_dir():
+            text = path.read_text()
+            for name in re.findall(r'repeat_on_threads\(\s*"(\w+)"', text):
+                text += next((ROOT / "tests/ranks").rglob(f"{name}.py")).read_text()
+            assert f"def {function}" in text, entry
 
 
 def test_the_core_imports_no_file_of_later_tiers_and_misses_no_test(project):

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Reference
+from mpidl.data.schema.missing import fill_masked
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 
@@ -91,7 +92,7 @@ class Features:
     moved: bool = False
 
 
-def to_host(data: Any) -> Any:
+def fetch_values(data: Any) -> Any:
     """Move a PyTorch tensor or CuPy array to host memory, and densify a sparse matrix."""
     if hasattr(data, "detach") and hasattr(data, "cpu"):
         return data.detach().cpu()
@@ -108,11 +109,11 @@ def to_numeric_array(data: Any, name: str) -> NDArray[Any]:
     Raises:
         DataError: The samples have different shapes, or `data` is a scalar.
     """
-    data = to_host(data)
+    data = fetch_values(data)
     try:
-        if isinstance(data, np.ma.MaskedArray):
-            return np.ma.filled(data.astype(np.result_type(data.dtype, np.float32)), np.nan)
-        array = np.asarray(data)
+        if isinstance(data, np.ma.MaskedArray):  # its dtype must not depend on the mask
+            data = data.astype(np.result_type(data.dtype, np.float32))
+        array = np.asarray(fill_masked(data))
     except (ValueError, TypeError) as error:
         raise DataError(
             f"cannot be converted to one array: {str(error).partition('. ')[0]}",

@@ -124,8 +124,12 @@ class LabeledSamples:
             if tuple(dataset.sizes[name] for name in others) == self.labels.shape[1:]:
                 self._label_dims = (dim, *others)
 
-    def as_file(self, coding: Coding) -> tuple[Path, dict[str, Any]]:
-        """Return a path for the importers, and the arguments of `open_source` for the labels."""
+    def as_file(self, coding: Coding, name: str = LABEL) -> tuple[Path, dict[str, Any]]:
+        """Return a path for the importers, and the arguments of `open_source` for the labels.
+
+        Args:
+            name: The name under which `labels` are added.
+        """
         dataset = self._dataset
         options: dict[str, Any] = {"label": self.names} if self.names else {}
         if self.labels is not None:
@@ -134,8 +138,9 @@ class LabeledSamples:
             if len(dims) != values.ndim:
                 dims = (dims[0], *(f"{LABEL}_axis_{axis}" for axis in range(1, values.ndim)))
             units = dataset[LABEL].attrs.get("units") if LABEL in dataset else None
-            dataset = dataset.assign({LABEL: (dims, values, {"units": units} if units else {})})
-            options = {"label": [LABEL], "dim": dims[0]}
+            dataset = dataset.drop_vars([LABEL], errors="ignore")
+            dataset = dataset.assign({name: (dims, values, {"units": units} if units else {})})
+            options = {"label": [name], "dim": dims[0]}
         results = FileResults("Dataset", frozenset(map(str, dataset)), [lambda: dataset])
         return with_results("x", results), options
 

@@ -66,6 +66,7 @@ class SampleOptions:
         integers: Integer arrays in x keep their dtype.
         reading: Further arguments of `open_source`, for a raw file.
         uses_axes: Read an `xarray.Dataset` by its axes, even if it could be read as a dict.
+        reader: Replaces `read_samples`.
     """
 
     task: str = ""
@@ -76,6 +77,7 @@ class SampleOptions:
     integers: bool = False
     reading: Mapping[str, Any] | None = None
     uses_axes: bool = False
+    reader: Callable[[Pair, SampleOptions, Context], tuple[Source, Coding]] | None = None
 
 
 def is_streamed(x: Any) -> bool:

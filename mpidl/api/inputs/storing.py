@@ -234,7 +234,8 @@ def store_samples(
     Raises:
         DataError: The samples are unsuitable for training, or inconsistent between ranks.
     """
-    source, coding = read_samples(given.train, wish, context)
+    read = wish.reader or read_samples
+    source, coding = read(given.train, wish, context)
     digest, apart = _compare(source, given.partitioned, context)
     _check_label(source, wish, context)
     notes = [*source.notes, coding.note] if coding.note else [*source.notes]
@@ -253,7 +254,7 @@ def store_samples(
     like_training = replace(wish, coding=coding, known=known or None, uses_axes=uses_axes)
     for split, samples in held_out.items():
         if isinstance(samples, Pair):
-            other, _ = read_samples(samples, like_training, context)
+            other, _ = read(samples, like_training, context)
             with context.fail_together(f"checking the {split} samples"):
                 _check_width(source, other, split)
             digest += _compare(other, given.partitioned, context)[0]

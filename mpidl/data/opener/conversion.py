@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.opener.file import ResultKind
+from mpidl.data.schema.missing import fill_masked
 from mpidl.data.sources.layout.dates import EPOCH
 from mpidl.data.sources.variables import CONVERTED, STACKED
 from mpidl.extras import load_extra
@@ -44,9 +45,7 @@ def convert_array(value: object, name: str) -> NDArray[Any]:
     Raises:
         TypeError: The value holds other objects.
     """
-    if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
-        value = np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
-    array = np.asarray(value)
+    array = np.asarray(fill_masked(value))
     if array.dtype.kind in "OT":
         items = array.ravel().tolist()
         if any(isinstance(item, str | bytes) for item in items):
@@ -125,7 +124,7 @@ def _convert_variable(variable: Variable, name: str) -> Variable:
     import xarray
 
     dims = tuple(map(str, variable.dims))
-    values = variable.to_numpy()
+    values = np.asarray(fill_masked(variable)) if variable.chunks else variable.to_numpy()
     moved = {key: variable.encoding[key] for key in _REFERENCES if key in variable.encoding}
     attributes = moved | variable.attrs
     if (stored := _restore_encoding(xarray.Variable(dims, values), variable.encoding)) is not None:

@@ -37,14 +37,18 @@ def list_units(plan: ReadingPlan | None) -> dict[str, str]:
 
 
 def describe_other_units(
-    units: Mapping[str, str], known: Mapping[str, str], where: str, origin: str
+    units: Mapping[str, str],
+    known: Mapping[str, str],
+    where: str,
+    origin: str,
+    kind: str = "column",
 ) -> tuple[WarningText, ...]:
     """Return a warning if columns have other `units` in `where` than the `known` ones in `origin`.
 
     It is no error, because two spellings may mean the same unit.
     """
     differences = [
-        f"column {name!r} is in {unit!r} in {where}, but in {known[name]!r} in {origin}"
+        f"{kind} {name!r} is in {unit!r} in {where}, but in {known[name]!r} in {origin}"
         for name, unit in units.items()
         if not is_same_unit(unit, known.get(name, ""))
     ]
@@ -52,6 +56,6 @@ def describe_other_units(
         return ()
     text = "; ".join(differences[:MAX_SHOWN])
     if len(differences) > MAX_SHOWN:
-        text += f"; {len(differences) - MAX_SHOWN} further column(s) differ too"
+        text += f"; {len(differences) - MAX_SHOWN} further {kind}(s) differ too"
     remedy = "unless only the spelling differs, convert them in the file"
     return (WarningText(f"{text}. The numbers are not converted\n  what to do: {remedy}"),)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -157,6 +158,47 @@ def are_all_finite(array: np.ndarray, *, allows_nan: bool = False) -> bool:
     if allows_nan:
         return not any(np.isinf(block).any() for block in blocks)
     return all(np.isfinite(block).all() for block in blocks)
+
+
+def fill_masked(value: object) -> object:
+    """Return a program's values with NaN for each masked one; `value` itself if none is masked.
+
+    `numpy.asarray` would drop the masks, also those in nested lists and behind lazy arrays.
+    """
+    if isinstance(value, list | tuple):
+        return [fill_masked(item) for item in value] if _may_hide_masks(value) else value
+    array = _compute_lazy(value)
+    if not (isinstance(array, np.ma.MaskedArray) and np.ma.is_masked(array)):
+        return array
+    values, mask = np.asarray(array), np.ma.getmaskarray(array)
+    if values.dtype.kind in "mM":
+        return np.where(mask, np.array("NaT", values.dtype), values)
+    filled = values.astype(np.result_type(values.dtype, np.float32))
+    filled[mask] = np.nan
+    return filled
+
+
+def _compute_lazy(value: object) -> object:
+    """Return the values of a dask array or a netCDF4 variable, with their mask."""
+    kind = type(value).__module__.partition(".")[0]
+    if kind == "dask" and callable(compute := getattr(value, "compute", None)):
+        return compute()
+    if kind == "xarray" and getattr(value, "chunks", None) and hasattr(value, "dims"):
+        return _compute_lazy(getattr(value, "data", value))
+    return np.asanyarray(value) if kind == "netCDF4" else value
+
+
+def _may_hide_masks(items: Sequence[object]) -> bool:
+    """Look only at the types on each level, which is as fast as converting the lists."""
+    while kinds := set(map(type, items)):
+        for kind in kinds:
+            is_lazy = kind.__module__.partition(".")[0] in ("dask", "xarray", "netCDF4")
+            if is_lazy or issubclass(kind, np.ma.MaskedArray):
+                return True
+        if not any(issubclass(kind, list | tuple) for kind in kinds):
+            break
+        items = list(chain.from_iterable(i for i in items if isinstance(i, list | tuple)))
+    return False
 
 
 def find_missing(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:

@@ -17,6 +17,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
+from mpidl.data.schema.missing import fill_masked
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import overlaps
@@ -279,6 +280,9 @@ def _to_arrow(column: Any) -> Any:
         return column.to_arrow()
     if getattr(getattr(column, "dtype", None), "kind", "") == "c":
         _warn_of_complex(str(getattr(column, "name", "")))
+    if getattr(getattr(column, "dtype", None), "kind", "") == "O":
+        cells = list(column)
+        column = column if (filled := fill_masked(cells)) is cells else filled
     try:
         return arrow.array(column, from_pandas=True)
     except (arrow.ArrowException, TypeError, ValueError):

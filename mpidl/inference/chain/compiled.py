@@ -26,6 +26,7 @@ from mpidl.modeling.units import UnitConverter
 from mpidl.nn.layers.containers import Composite
 from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.nn.storage import WholeStorage
+from mpidl.task import InputSpec
 from mpidl.task.regression import Regression
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT
 
@@ -78,7 +79,7 @@ class CompiledChain:
         """Return the result of PREDICT, GRADIENT or JACOBIAN, or None for the general path.
 
         That path handles other models, other arguments than float arrays of the right shapes, and
-        values that are not finite, with all their errors and warnings.
+        values that are missing or not finite, with all their errors and warnings.
         """
         if self._plan is None:
             return None
@@ -105,13 +106,25 @@ def _make_plan(units: UnitConverter) -> object | None:
         return None
     empty = np.empty((0, *units.model.output_shape), chain.dtype)
     plan: object = _extension.prepare(
-        chain.list_arrays() | _list_settings(units, chain),
+        {**chain.list_arrays(), **_list_settings(units, chain), "codes": _list_codes(units.spec)},
         encoded,
         tuple((field.name, tuple(field.shape)) for field in units.spec.features),
         units.from_outputs(empty).shape[1:],
         tuple(_list_guards(units.model)),
     )
     return plan
+
+
+def _list_codes(spec: InputSpec) -> np.ndarray:
+    """Return rows with a number of --missing-value, or NaN, for each input."""
+    codes = spec._missing_codes
+    parts = []
+    for field in spec.features:
+        part = np.full((max(map(len, codes.values()), default=0), *field.shape), np.nan)
+        for row, numbers in enumerate(codes.get(field.name, ())):
+            part[row] = numbers if len(numbers) > 1 else numbers[0]
+        parts.append(part.reshape(len(part), math.prod(field.shape)))
+    return np.concatenate(parts, axis=1)
 
 
 def _has_plain_passes(units: UnitConverter) -> bool:

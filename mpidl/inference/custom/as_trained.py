@@ -13,19 +13,27 @@ from mpidl.comm.context import together
 from mpidl.data.formats import choose_importers
 from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.matching import fit_to_fields
-from mpidl.data.prepare.recall import Options
-from mpidl.data.schema.field import Field, refuse_other
+from mpidl.data.prepare.recall import Options, open_for_step
+from mpidl.data.schema.column_units import describe_other_units
+from mpidl.data.schema.field import Field, FieldMeaning, refuse_other
+from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import TRAINING_DATA
 from mpidl.data.schema.manifest import NAME, parse_manifest, read_stored_manifest
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
+from mpidl.data.sources.grids.aligning import align_with_model
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError, MpidlError
 from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.inference.inputs.samples import open_as_trained
-from mpidl.task.spec import CUSTOM, FieldSpec, InputSpec, StepData, TargetSpec
+from mpidl.task.spec import (
+    InputSpec,
+    StepData,
+    plan_for_new_files,
+    reading_spec,
+)
 
 
 def find_former_table(meta: Meta) -> StepData | None:
@@ -60,9 +68,9 @@ def holds_table(paths: Sequence[Path], trained: StepData, options: Options) -> b
 
 
 def open_table(
-    paths: Sequence[Path], trained: StepData, options: Options, *, scored: bool
+    paths: Sequence[Path], spec: InputSpec, options: Options, *, scored: bool, aligns: bool
 ) -> Source:
-    """Open a table as a built-in task does. Collective if `options` have a context.
+    """Open a table or images as a built-in task does. Collective if `options` have a context.
 
     Args:
         scored: Require the labels. Otherwise the step gets them if they are valid, or named.
@@ -70,12 +78,13 @@ def open_table(
     Raises:
         DataError: A column is missing, or does not fit the training data.
     """
-    where = name_files(paths)
+    where, trained = name_files(paths), spec.step_data
+    assert trained
     labels = trained.select("label")
     if scored and labels and not options.get("label"):
         columns = next(iter(labels.values())).columns or (trained.plan or OPEN).label_columns
-        options = {**options, "label": columns}
-    source = open_as_trained(paths, _describe_as_task(trained), options, scored=scored)
+        options = {**options, "label": columns} if columns else options
+    source = open_as_trained(paths, reading_spec(spec), options, scored=scored, aligns=aligns)
     with together(options.get("context"), f"opening {where}"):
         for name, field in trained.select("feature").items():
             _check_input(source, name, field, where)
@@ -90,7 +99,30 @@ def open_table(
         return _impute(fit_to_fields(source, common, where), common)
 
 
-def recall_missing_values(trained: StepData, options: Options) -> Options:
+def open_step_arrays(
+    paths: Sequence[Path], spec: InputSpec, options: Options, *, scored: bool, aligns: bool
+) -> Source:
+    """Open any arrays, which may differ from the trained ones. Collective like `open_table`."""
+    trained, where = spec.step_data, name_files(paths)
+    options = recall_array_options(spec, options)
+    source = open_for_step(paths, plan_for_new_files(spec), options, scored=scored)
+    with together(options.get("context"), f"opening {where}"):
+        if not options.get("by_position"):
+            source = align_with_model(source, spec.grids or None, spec.plan, where, aligns=aligns)
+        if not trained:
+            return source
+        source = source.with_notes(compare_units(source.fields, trained.fields, where))
+        return _match_arrays(source, trained, where)
+
+
+def recall_array_options(spec: InputSpec, options: Options) -> Options:
+    """Return the options of `open_for_step`."""
+    if (declared := (spec.grids or NO_GRIDS).aligned_axes) is not None:
+        options = {**options, "aligned_axes": declared}
+    return _recall_missing_values(spec.step_data, options) if spec.step_data else options
+
+
+def _recall_missing_values(trained: StepData, options: Options) -> Options:
     """Return the options for arrays, with the training set's --missing and --missing-value."""
     plan = trained.plan or OPEN
     if any(field.missing for field in trained.fields.values()):
@@ -104,7 +136,7 @@ def recall_missing_values(trained: StepData, options: Options) -> Options:
     return {**options, "plan": recalled.with_words(options.get("plan", OPEN))}
 
 
-def match_arrays(source: Source, trained: StepData, where: str) -> Source:
+def _match_arrays(source: Source, trained: StepData, where: str) -> Source:
     """Return arrays with the class indices and the imputed values of the training set."""
     common = {name: field for name, field in trained.fields.items() if name in source.fields}
     unknown = _find_unknown_classes(source, common, where, scored=False)
@@ -113,13 +145,12 @@ def match_arrays(source: Source, trained: StepData, where: str) -> Source:
     return _impute(source, common)
 
 
-def _describe_as_task(trained: StepData) -> InputSpec:
-    """Return the spec of a built-in task that takes all features and labels."""
-    features = tuple(FieldSpec.of(*item) for item in trained.select("feature").items())
-    target = TargetSpec()
-    for name, label in trained.select("label").items():  # a table has at most one
-        target = TargetSpec((FieldSpec.of(name, label),), label.classes, label.class_names)
-    return InputSpec(CUSTOM, features, target, plan=trained.plan)
+def compare_units(
+    fields: Mapping[str, FieldMeaning], trained: Mapping[str, FieldMeaning], where: str
+) -> tuple[str, ...]:
+    """Return a warning for other units, where earlier releases have accepted them."""
+    units, known = ({name: f.units or "" for name, f in each.items()} for each in (fields, trained))
+    return describe_other_units(units, known, where, TRAINING_DATA, "the field")
 
 
 def _check_input(source: Source, name: str, trained: Field, where: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -22,14 +22,16 @@ from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
-from mpidl.inference.custom.as_trained import open_table
+from mpidl.inference.custom.as_trained import compare_units
 from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.inputs.samples import is_dataset
 from mpidl.inference.predict import Predictor
+from mpidl.log import logger
 from mpidl.modeling.custom.batches import BatchSource, select_fields
 from mpidl.modeling.custom.evaluate import EvaluationPlan, evaluate_steps
 from mpidl.modeling.datasets import open_collate
+from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.task import Evaluation
 
 
@@ -46,11 +48,7 @@ def open_batches(
         MpidlError: The dataset cannot be opened, or the path is a raw file.
     """
     config, name = predictor.config, choice.name
-    trained = predictor.spec.step_data
-    if trained and trained.is_table and not choice.is_custom and Path(name).is_file():
-        table = open_table([Path(name)], trained, {"context": context}, scored=scored)
-        yield cast(BatchSource, RawBatches(config, table, name))
-        return
+    trained = predictor.spec.step_data or None
     reader: Reader
     if choice.is_custom:
         reader = open_custom_reader(config, choice, context, collates=True)
@@ -75,12 +73,17 @@ def open_batches(
                 select_fields(config.data, reader, name, needs_label=scored)
             if not len(reader):
                 raise DataError("has no samples", file=name, remedy="give other data")
-            source = BatchSource(config, reader)
+            source = BatchSource(config, reader, trained)
+        if trained and not choice.is_custom and context.is_root:
+            for warning in compare_units(reader.fields, trained.fields, name):
+                logger.warning(warning)
         yield source
 
 
 class RawBatches:
     """Presents raw arrays as a `BatchSource`, with the batches that their stored dataset gives."""
+
+    watch: RangeWatch | None = None
 
     def __init__(self, config: Config, source: Source, where: str) -> None:
         self._source, fields = source, infer_fields(source)
@@ -99,6 +102,8 @@ class RawBatches:
     def marked_batch(self, low: int, high: int) -> Any:
         """Return the samples [low, high) as a collated batch."""
         arrays = self._source.read(low, high)
+        if self.watch is not None:
+            self.watch.add(arrays)
         fields = {name: arrays[name] for name in self._collator.fields}
         return self._collator(fields, np.arange(low, high))
 
@@ -124,6 +129,13 @@ def plan_evaluation(predictor: Predictor, split: str) -> EvaluationPlan:
 
 def evaluate_custom(predictor: Predictor, choice: DataChoice, context: Context) -> Evaluation:
     """Run `validation_step` on a dataset, batched and seeded as during training. Collective."""
-    plan = plan_evaluation(predictor, choice.split)
     with open_batches(predictor, choice, context, scored=True) as source:
-        return evaluate_steps(predictor.step_model(), predictor.task, source, context, plan)
+        return evaluate_batches(predictor, source, choice.split, context)
+
+
+def evaluate_batches(
+    predictor: Predictor, source: BatchSource, split: str, context: Context
+) -> Evaluation:
+    """Implement `evaluate_custom` for opened data."""
+    plan = plan_evaluation(predictor, split)
+    return evaluate_steps(predictor.step_model(), predictor.task, source, context, plan)

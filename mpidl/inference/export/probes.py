@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 
 from mpidl.comm.context import single_rank
+from mpidl.config.defaults import has_default
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.inference.inputs.samples import open_samples
+from mpidl.inference.inputs.entrance import open_maybe_converted, watch_ranges
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.modeling.evaluate import CheckedReader
@@ -36,8 +36,14 @@ def read_real_samples(predictor: Predictor, path: Path | None) -> Arrays | None:
     task, context = predictor.task, single_rank()
     elements = sum(math.prod(field.shape) for field in task.spec.features)
     if path is not None:
-        with closing(open_samples([path], task, context)) as source:
-            return source.read(0, count_samples(len(source), elements))
+        is_raw = has_default(predictor.config.defaults, "opener_everywhere")
+        with open_maybe_converted(task, path, is_raw=is_raw) as opened:
+            assert opened.samples is not None
+            arrays = opened.read(count_samples(len(opened.samples), elements))
+        if watch := watch_ranges(predictor, context):
+            watch.add(arrays)
+            watch.warn(context)
+        return arrays
     folder = next(iter(predictor.config.data.folders), "")
     try:
         task.check(load_manifest(folder), folder, needs_label=False)

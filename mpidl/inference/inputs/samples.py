@@ -13,7 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context, together
+from mpidl.comm.context import Context, single_rank, together
 from mpidl.data.admission import open_signed
 from mpidl.data.aligned import align_manifest, align_reader
 from mpidl.data.opener.file import find_results
@@ -47,7 +47,6 @@ from mpidl.inference.inputs.axes_up_to_0_8 import settle_axis_order
 from mpidl.inference.inputs.columns import lacks_target_columns, regroup_columns
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
 from mpidl.messages import MessageText, Option
 from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn.losses.base import squeeze
@@ -500,10 +499,11 @@ def open_keys(folder: Path, task: Task, context: Context) -> StoredSamples | Non
 def open_samples(
     paths: Sequence[Path],
     task: Task,
-    context: Context,
+    context: Context | None,
     *,
     scored: bool = False,
     options: Mapping[str, Any] | None = None,
+    aligns: bool = True,
 ) -> SampleSource:
     """Open a dataset or raw files and check them against the model's inputs. Collective.
 
@@ -511,6 +511,7 @@ def open_samples(
         paths: A folder with a manifest, or raw files.
         scored: The targets are needed too, for metrics.
         options: Options of `open_source`, for raw files.
+        aligns: If false, only warn of raw files whose coordinates have another order.
 
     Raises:
         DataError: The samples do not match the model, or cannot be read.
@@ -518,7 +519,7 @@ def open_samples(
     where, spec = ", ".join(map(str, paths)), task.spec
     samples: SampleSource
     names: list[str] = []
-    with context.fail_together(f"opening {where}"):
+    with together(context, f"opening {where}"):
         if is_dataset(paths):
             manifest = align_manifest(load_manifest(paths[0]), expected_grids(spec, options))
             if spec.tiles:  # the shapes of ragged fields are checked sample by sample
@@ -529,45 +530,17 @@ def open_samples(
             if scored:
                 names = [*spec.field_names, *task.extra_fields]
     if names:
+        context = context or single_rank()
         samples = StoredSamples(paths[0], names, task, context, expected_grids(spec, options))
     else:
         given = {**(options or {}), "context": context}
-        samples = open_raw(paths, task, scored=scored, options=given, loud=context.is_root)
-    with context.fail_together(f"opening {where}"):
+        source = open_as_trained(paths, spec, given, scored=scored, aligns=aligns)
+    with together(context, f"opening {where}"):
+        if not names:
+            samples = RawSamples(source, task, where, scored=scored)
         if not len(samples):
             raise DataError("has no samples", file=where, remedy="give other data")
     return samples
-
-
-def open_raw(
-    paths: Sequence[Path],
-    task: Task,
-    *,
-    scored: bool = False,
-    options: Mapping[str, Any] | None = None,
-    loud: bool = True,
-    aligns: bool = True,
-) -> RawSamples:
-    """Open raw files the same way as the model's training data.
-
-    Collective if `options` have a context.
-
-    Args:
-        scored: The targets are needed too, for metrics.
-        options: Options of `open_source`.
-        loud: Log notes about assumptions that were made.
-        aligns: If false, only warn of coordinates in another order.
-
-    Raises:
-        DataError: The samples do not match the model, or cannot be read.
-    """
-    where = ", ".join(map(str, paths))
-    source = open_as_trained(paths, task.spec, options or {}, scored=scored, aligns=aligns)
-    with together((options or {}).get("context"), f"opening {where}"):
-        samples = RawSamples(source, task, where, scored=scored)
-        for text in source.notes if loud else ():
-            logger.notice(text)
-        return samples
 
 
 def open_as_trained(

@@ -103,6 +103,9 @@ class ArrayWork(ChunkWork):
         self._output_grids = OutputGrids(predictor.task, self.grids, self.forecast_steps)
         self._plan_layout()
 
+    def set_watch(self, watch: RangeWatch | None) -> None:
+        self.watch = watch
+
     def _choose_chunk(self) -> int:
         return chunk_size(self.predictor, len(self._samples))
 

@@ -8,7 +8,9 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+
+from msgspec import structs
 
 from mpidl.comm.context import Context
 from mpidl.config.defaults import has_default
@@ -17,13 +19,13 @@ from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.formats.stored import describe_stored
 from mpidl.data.opener.file import find_results
 from mpidl.data.opener.function import OpenerChoice
-from mpidl.data.prepare.recall import open_for_step, open_plainly, with_other_arrays
+from mpidl.data.prepare.recall import open_plainly, with_other_arrays
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.manifest import STATE, load_manifest
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.sources.grids.aligning import align_others, align_with_model
+from mpidl.data.sources.grids.aligning import align_others
 from mpidl.data.sources.layout.origins import describe_origins, list_moving_coordinates
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import (
@@ -37,16 +39,16 @@ from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.files import reading
+from mpidl.inference.custom.as_trained import find_former_table, holds_table, recall_array_options
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
+from mpidl.inference.inputs.entrance import open_new
 from mpidl.inference.inputs.samples import (
     RawSamples,
     SampleSource,
     StoredSamples,
-    follow_samples,
     identify_samples,
     is_dataset,
     open_keys,
-    open_samples,
 )
 from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.volumes import VolumeWork
@@ -54,11 +56,11 @@ from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
-from mpidl.log import WarningText, logger
+from mpidl.log import logger
 from mpidl.modeling.module_search import describe_output_units
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
-from mpidl.task.spec import StepData, plan_for_new_files
+from mpidl.task.spec import StepData
 
 PREPARING = "preparing the prediction"
 _OF_DATASETS = {"tokenizer", "by_position"}  # the reading options that apply to them too
@@ -178,11 +180,10 @@ class WorkChooser:
         if choice.is_custom:
             config, task = predictor.config, predictor.task
             samples = DatasetSamples(config, task, choice, context, scored=scored)
-            digest = samples.reader.digest
+            digest = resources.enter_context(closing(samples)).reader.digest
         else:
-            follow_samples(predictor, paths, context, options)
-            samples = open_samples(paths, predictor.task, context, scored=scored, options=options)
-        resources.enter_context(closing(samples))
+            opening = open_new(predictor, paths, context, options, scored=scored, function=False)
+            samples = cast(SampleSource, resources.enter_context(opening).samples)
         with context.fail_together(PREPARING):
             digest = digest or identify_samples(paths, options)
             details = digest, self._outputs, self._loss, choice.name
@@ -238,10 +239,12 @@ class WorkChooser:
         options = self._settings.source
         trained = predictor.spec.step_data
         table = trained if trained and trained.is_table else None
+        images = trained if trained and trained.has_images and paths[0].is_dir() else None
         has_text = predictor.processor or options.keys() & {"text", "template"}
         if _holds_arrays(paths, options, predictor.spec.plan):
             work = None if has_text else self._match_columns(paths, table)
             return work or self._open_raw_batches(paths)
+        table = table or images
         if table is None or has_text:
             return self._open_records(paths, resources)
         try:  # a step that works on records keeps getting them
@@ -274,8 +277,6 @@ class WorkChooser:
         Files that lack the trained columns are read on their own if the user has named the
         features, if they fit as they are, or if the checkpoint is from 0.9.0 or earlier.
         """
-        from mpidl.inference.custom.as_trained import find_former_table, holds_table
-
         predictor = self._predictor
         context = self._context
         options = self._settings.source
@@ -315,17 +316,19 @@ class WorkChooser:
                         names.add(name)
         return features.keys() <= names
 
-    def _open_table(self, paths: Sequence[Path], trained: StepData) -> ChunkWork:
-        from mpidl.inference.custom.as_trained import open_table
+    def _open_source(self, paths: Sequence[Path], spec: InputSpec, *, as_table: bool) -> Source:
+        options, scored = self._settings.source, self._settings.outputs is None
+        with open_new(
+            spec, paths, self._context, options, scored=scored, function=False, as_table=as_table
+        ) as opened:
+            return cast(Source, opened.source)
 
-        context, settings = self._context, self._settings
-        options = {**settings.source, "context": context}
-        source = open_table(paths, trained, options, scored=settings.outputs is None)
-        with context.fail_together(PREPARING):
-            for note in source.notes if context.is_root else ():
-                logger.notice(note)
+    def _open_table(self, paths: Sequence[Path], trained: StepData) -> ChunkWork:
+        spec = structs.replace(self._predictor.spec, step_data=trained)
+        source = self._open_source(paths, spec, as_table=True)
+        with self._context.fail_together(PREPARING):
             work = self._make_step_work(source, paths)
-        if settings.outputs is not None:
+        if self._settings.outputs is not None:
             _add_origins(work, source, self._predictor.spec)
         return work
 
@@ -344,35 +347,18 @@ class WorkChooser:
         return StepWork(predictor, batches, digest, where, settings.outputs, batches.ids)
 
     def _open_raw_batches(self, paths: Sequence[Path]) -> ChunkWork:
-        from mpidl.inference.custom.as_trained import match_arrays, recall_missing_values
-
         predictor, context, settings = self._predictor, self._context, self._settings
-        options = {**settings.source, "context": context}
-        declared = (predictor.spec.grids or NO_GRIDS).aligned_axes
-        if declared is not None:
-            options["aligned_axes"] = declared
-        if trained := predictor.spec.step_data:
-            options = dict(recall_missing_values(trained, options))
-        plan = plan_for_new_files(predictor.spec)
-        source = open_for_step(paths, plan, options, scored=settings.outputs is None)
+        source = self._open_source(paths, predictor.spec, as_table=False)
         with context.fail_together(PREPARING):
-            where = name_files(paths)
-            if not options.get("by_position"):
-                spec = predictor.spec
-                source = align_with_model(source, spec.grids or None, spec.plan, where)
-            if trained:
-                source = match_arrays(source, trained, where)
             has_columns = any(f.columns for f in source.fields.values() if f.role == "feature")
-            if has_columns and predictor.config.data.stored:
-                source = source.with_notes([WarningText(_BY_POSITION)])
-            for note in source.notes:
-                if isinstance(note, WarningText) and context.is_root:
-                    logger.warning(note)
+            if has_columns and predictor.config.data.stored and context.is_root:
+                logger.warning(_BY_POSITION)
             if settings.outputs is None:
                 return self._make_step_work(source, paths)
+        options = recall_array_options(predictor.spec, {**settings.source, "context": context})
         whole = with_other_arrays(source, paths, predictor.spec.plan, options)
         with context.fail_together(PREPARING):
-            whole = align_others(whole, source, declared)
+            whole = align_others(whole, source, (predictor.spec.grids or NO_GRIDS).aligned_axes)
             try:
                 work = self._make_step_work(whole, paths)
             except MpidlError:

@@ -30,9 +30,8 @@ from mpidl.files.outages import (
     running_job,
 )
 from mpidl.inference.inputs.datasets import DataChoice
-from mpidl.inference.inputs.opener import ModelOpener
+from mpidl.inference.inputs.entrance import ModelOpener, watch_ranges
 from mpidl.inference.inputs.samples import as_trained, is_dataset
-from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.choice import PredictionSettings, WorkChooser
 from mpidl.inference.jobs.sharded import ChunkLoop, Progress, Store, check_inputs_unchanged
 from mpidl.inference.jobs.work import ChunkWork
@@ -59,9 +58,8 @@ from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.sources import SourceColumns
 from mpidl.inference.results.store import PredictionFile, remove_partial
 from mpidl.log import logger
-from mpidl.modeling.history.ranges import ColumnRanges, RangeWatch, count_table_columns
+from mpidl.modeling.history.ranges import count_table_columns
 from mpidl.pretrained.preview import TokenCounts
-from mpidl.report.stored import RANGES
 from mpidl.storage import SealFor, choose_protection, write_output
 from mpidl.task import Evaluation
 from mpidl.task.columns import list_columns, name_predicted_values
@@ -127,7 +125,7 @@ class PredictionJob:
         self.settings = settings
         self.context = context
         self._open_work = open_work or WorkChooser(predictor, settings, context)
-        self._opener = None if open_work else ModelOpener(predictor, context, settings.opener)
+        self._opener = None if open_work else ModelOpener(predictor.spec, context, settings.opener)
         self._loop = ChunkLoop(context, skips=settings.errors is not None)
         self._has_previewed = False
         self._opened: list[PredictionResult] = []  # the progress at the start of each attempt
@@ -230,7 +228,8 @@ class PredictionJob:
             if self.on_open is not None:
                 self.on_open(work)
             progress = begin(layout, store.done)
-            watch = self._watch_ranges(work)
+            watch = watch_ranges(self.predictor, context)
+            work.set_watch(watch)
             new = self._loop.run(work, store, stop, progress)
             if watch is not None:
                 watch.warn(context)
@@ -255,15 +254,6 @@ class PredictionJob:
             check = partial(choose_importers, paths, **settings.source)
             self.context.on_root(check, "checking --join")
         return paths
-
-    def _watch_ranges(self, work: ChunkWork) -> RangeWatch | None:
-        """Let the work count inputs that are far outside their training range. Collective."""
-        if not isinstance(work, ArrayWork):
-            return None
-        read = partial(RANGES.read_beside, self.predictor.path)
-        if ranges := self.context.on_root(read, "reading the ranges", ColumnRanges | None):
-            work.watch = RangeWatch(self.predictor.task, ranges)
-        return work.watch
 
     def _open_file(
         self, work: ChunkWork, out: Path, resources: ExitStack, *, restart: bool

@@ -30,6 +30,7 @@ from mpidl.inference.results.layout import PredictionLayout
 from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.build import step_layer
 from mpidl.modeling.custom.evaluate import EvaluationPlan, LocalEvaluation
+from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.task import Evaluation
 
 Digests = dict[range, bytes]
@@ -39,6 +40,9 @@ class _BatchWork(ChunkWork):
     """Reads one batch at a time while it computes, so its inputs are only the batches' digests."""
 
     _source: BatchSource
+
+    def set_watch(self, watch: RangeWatch | None) -> None:
+        self._source.watch = watch
 
     def read(self, rows: range) -> Digests:
         return {}

@@ -23,6 +23,7 @@ from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import LENGTHS, SIZES, Notes, PredictionLayout
+from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.pretrained.preview import TokenCounts
 from mpidl.task import Evaluation
 
@@ -156,6 +157,9 @@ class ChunkWork(ABC):
 
     def follow(self, begun: BegunJob) -> None:
         """Adapt `layout` to the interrupted job that this one resumes."""
+
+    def set_watch(self, watch: RangeWatch | None) -> None:
+        """Pass the inputs of each further batch to `watch`, if they are arrays."""
 
     def add_variables(self) -> None:
         """Add an array for each predicted variable to the default outputs, if there are any."""

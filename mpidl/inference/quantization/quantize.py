@@ -21,13 +21,14 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.datasets import DataChoice
-from mpidl.inference.inputs.opener import ModelOpener
-from mpidl.inference.inputs.samples import is_dataset, open_raw
+from mpidl.inference.inputs.entrance import open_new
+from mpidl.inference.inputs.samples import is_dataset
 from mpidl.inference.jobs.choice import PredictionSettings
 from mpidl.inference.jobs.job import PredictionJob
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization.fold import fold
 from mpidl.inference.quantization.quantized import matrices, prune, quantize_buffers
+from mpidl.log import route_messages
 from mpidl.modeling.python_state import python_state_of
 from mpidl.models.custom import is_in_pytorch
 from mpidl.task import Evaluation
@@ -113,9 +114,9 @@ def first_samples(predictor: Predictor, folder: str, count: int) -> Arrays:
     """Return the input fields of up to `count` samples of a dataset or a raw file."""
     path = Path(folder)
     if not is_dataset([path]):
-        with ModelOpener(predictor, None).opening([path]) as paths:
-            samples = open_raw(paths, predictor.task, loud=False)
-            return samples.read(0, min(count, len(samples)))
+        # The evaluation has logged the notes.
+        with route_messages(None), open_new(predictor.task, [path]) as opened:
+            return opened.read(count)
     with Reader(folder, driver="posix", fields=predictor.spec.field_names) as reader:
         return reader.read([(0, min(count, len(reader)))])
 

@@ -27,6 +27,8 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.modeling.datasets import open_collate
+from mpidl.modeling.history.ranges import RangeWatch
+from mpidl.task.spec import StepData
 
 
 def field_collator(config: Config, reader: Reader | Mixture) -> FieldCollator:
@@ -70,16 +72,25 @@ class BatchSource:
 
     Args:
         reader: A stored dataset, or a `CustomReader` that was opened with `collates=True`.
+        trained: The training set, whose means replace missing values; by default `reader`.
+
+    Attributes:
+        watch: Gets the stored fields of each batch.
 
     Raises:
         MpidlError: `data.collate` cannot be loaded.
     """
 
-    def __init__(self, config: Config, reader: Reader | Mixture) -> None:
+    watch: RangeWatch | None = None
+
+    def __init__(
+        self, config: Config, reader: Reader | Mixture, trained: StepData | None = None
+    ) -> None:
         self.reader = reader
         self.grids = (reader.manifest.grids or NO_GRIDS).fields
         self._length = len(reader)
         is_custom = isinstance(reader, CustomReader)
+        self._missing = trained.missing_in(reader.fields) if trained and not is_custom else None
         self._collator = None if is_custom else field_collator(config, reader)
         self._expected: deque[range] = deque()
         self._stream: Iterator[list[Any]] = iter(())
@@ -111,7 +122,9 @@ class BatchSource:
     def _read(self, pieces: Ranges) -> Arrays:
         threads = count_read_threads(readers_of(self.reader)[0].context)
         arrays = self.reader.read(pieces, threads=threads)
-        check_values(self.reader, arrays, pieces)
+        check_values(self.reader, arrays, pieces, missing=self._missing)
+        if self.watch is not None:
+            self.watch.add(arrays)
         return arrays
 
     def batch(self, low: int, high: int) -> Any:

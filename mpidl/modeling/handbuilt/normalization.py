@@ -16,6 +16,7 @@ from mpidl.data.schema.manifest import Manifest, load_manifest, require_dense
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, nearest
 from mpidl.log import logger
+from mpidl.modeling.by_name import read_arrays
 from mpidl.modeling.fields.levels import read_manifest_levels
 from mpidl.modeling.handbuilt import fields
 from mpidl.modeling.handbuilt.fields import FieldScales
@@ -134,11 +135,13 @@ class Normalization:
     def inputs(self, x: RawBatch) -> Array:
         """Return the model's input for raw values: an array (n, ...), or arrays by field name."""
         with self._units.lock:
-            return self._units.to_inputs(self._units.read(x, self._units.spec.features)).copy()
+            spec = self._units.spec
+            return self._units.to_inputs(read_arrays(spec, x, spec.features)).copy()
 
     def targets(self, y: RawBatch) -> Array:
         """Return the targets of the loss for raw values: an array, or arrays by field name."""
-        return self._units.to_targets(self._units.read(y, self._units.spec.target.fields))
+        spec = self._units.spec
+        return self._units.to_targets(read_arrays(spec, y, spec.target.fields))
 
     def restore(self, outputs: Array) -> Array:
         """Return the model's outputs in the data's units, or as class probabilities."""

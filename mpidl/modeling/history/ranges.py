@@ -16,6 +16,7 @@ from mpidl.log import logger
 from mpidl.modeling.baselines.fitting import read_training_sample
 from mpidl.storage import current_operation
 from mpidl.task import FieldSpec, Task
+from mpidl.task.spec import CUSTOM, reading_spec
 
 MAX_COLUMNS = 4096
 MAX_NAMED = 5  # columns in the warning
@@ -61,7 +62,14 @@ def _count_columns(field: FieldSpec) -> int:
 def measure_ranges(task: Task, training: Reader | Mixture) -> ColumnRanges | None:
     """Return the ranges in a bounded sample; None if no input is a table. Not collective."""
     stored = training.manifest.fields
-    fields = [f for f in task.spec.features if _count_columns(f) and not stored[f.name].classes]
+    features = task.spec.features
+    if task.spec.task == CUSTOM:  # its integers may be ids
+        features = tuple(
+            FieldSpec.of(name, field)
+            for name, field in training.fields.items()
+            if field.role == "feature" and "float" in field.dtype and not field.ragged
+        )
+    fields = [f for f in features if _count_columns(f) and not stored[f.name].classes]
     if not fields:
         return None
     sample = read_training_sample(task, training, [field.name for field in fields])
@@ -87,10 +95,10 @@ class RangeWatch:
     """Counts the rows of one rank in which a column is far outside its training range."""
 
     def __init__(self, task: Task, ranges: ColumnRanges) -> None:
-        self._ranges = ranges
+        self.ranges = ranges
         self._fields = [
             field
-            for field in task.spec.features
+            for field in reading_spec(task.spec).features
             if 0 < _count_columns(field) == len(ranges.fields.get(field.name, ()))
         ]
         self._limits = [_find_limits(ranges.fields[field.name]) for field in self._fields]
@@ -100,6 +108,10 @@ class RangeWatch:
     def add(self, arrays: Arrays) -> None:
         """Count a batch."""
         counts = []
+        for field in self._fields:  # a custom step may take other samples than it was trained on
+            array = arrays.get(field.name)
+            if not isinstance(array, np.ndarray) or array.shape[1:][-1:] != field.shape[-1:]:
+                return
         for field, (lowest, highest) in zip(self._fields, self._limits, strict=True):
             values = arrays[field.name].reshape(len(arrays[field.name]), -1, len(lowest))
             counts.append(((values < lowest) | (values > highest)).any(axis=1).sum(axis=0))
@@ -116,12 +128,12 @@ class RangeWatch:
         parts = [
             f"{column} in {100 * share:.3g} % of the rows"
             for share, column in pairs
-            if share > self._ranges.tolerated
+            if share > self.ranges.tolerated
         ]
         if len(parts) > MAX_NAMED:
             parts[MAX_NAMED:] = [f"{len(parts) - MAX_NAMED:,} more columns"]
         if parts and context.is_root:
-            rows = self._ranges.sampled_rows
+            rows = self.ranges.sampled_rows
             origin = f", as measured on a sample of {rows:,} rows" if rows else ""
             logger.warning(
                 f"inputs are far outside their training range{origin}: {'; '.join(parts)}\n"
@@ -131,6 +143,6 @@ class RangeWatch:
 
     def _describe_columns(self) -> Iterator[str]:
         for field in self._fields:
-            for index, (low, _, high) in enumerate(self._ranges.fields[field.name]):
+            for index, (low, _, high) in enumerate(self.ranges.fields[field.name]):
                 name = field.columns[index] if field.columns else f"{field.name}[{index}]"
                 yield f"{name!r} (trained on {low:.4g} to {high:.4g})"

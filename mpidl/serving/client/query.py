@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from threading import local
 from types import EllipsisType
@@ -22,11 +23,12 @@ from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.errors import DataError, MpidlError, PlatformError
 from mpidl.files import reading
 from mpidl.files.decoding import decode_json
-from mpidl.inference.inputs.samples import open_raw
+from mpidl.inference.inputs.entrance import open_new
 from mpidl.log import logger
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.tensors import BYTES, NAMES, TensorSpec
-from mpidl.task import TASKS, InputSpec, Task
+from mpidl.task import TASKS, InputSpec
+from mpidl.task.spec import reading_spec
 
 Arrays = dict[str, NDArray[Any]]
 REQUEST_BYTES = 16 << 20  # of one request; below any server's max_request_bytes by default
@@ -76,32 +78,49 @@ def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
     Raises:
         DataError: The file cannot be read, or does not match the model's inputs.
     """
-    if not (model.spec and model.max_batch_size):
+    if not ((model.spec or model.step_spec) and model.max_batch_size):
         return fit_inputs(read_arrays(path), model, path)
     may_be_plain = path.suffix in READERS
     try:
-        task = _task_of(model)
-        if task.spec.opener:
-            logger.notice(describe_expected_input(task.spec.opener))
-        may_be_plain |= path.suffix == ".csv" and not any(f.columns for f in task.spec.features)
-        samples = open_raw([path], task, aligns=False)  # responses have no coordinates
-        return fit_inputs(samples.read(0, len(samples)), model, path)
+        spec = _decode_spec(model)
+        if spec.opener:
+            logger.notice(describe_expected_input(spec.opener))
+        if spec.step_data:
+            return _read_for_step(path, model, spec)
+        may_be_plain |= path.suffix == ".csv" and not any(f.columns for f in spec.features)
+        # The outputs have no coordinates, so the inputs keep their order.
+        with open_new(spec, [path], function=False, aligns=False) as opened:
+            return fit_inputs(opened.read(), model, path)
     except MpidlError:
         if not may_be_plain:
             raise
     return fit_inputs(read_arrays(path), model, path)
 
 
-def _task_of(model: ModelDescription) -> Task:
+def _read_for_step(path: Path, model: ModelDescription, spec: InputSpec) -> Arrays:
+    """Read the trained inputs of a custom step. It may also take the file's plain values."""
+    names = [field.name for field in reading_spec(spec).features]
+    if path.suffix in READERS or not {tensor.name for tensor in model.inputs} <= {*names}:
+        return fit_inputs(read_arrays(path), model, path)
     try:
-        spec = decode_json(model.spec, InputSpec)
-        return TASKS[spec.task](TASKS[spec.task].Options(), spec)
-    except (msgspec.MsgspecError, KeyError) as error:  # from a newer server
-        raise PlatformError(
-            f"the server describes the model {model.name!r} in a format that this client does not "
-            "know",
-            remedy="install the release of mpidl that the server has, or send a .npz file",
-        ) from error
+        with open_new(spec, [path], function=False, aligns=False) as opened:
+            arrays = opened.read()
+        return fit_inputs({name: arrays[name] for name in names}, model, path)
+    except (DataError, KeyError) as error:
+        reason = error.what if isinstance(error, DataError) else f"it has no {error}"
+        logger.warning(f"the columns of {path} are taken by position: {reason}")
+    return fit_inputs(read_arrays(path), model, path)
+
+
+def _decode_spec(model: ModelDescription) -> InputSpec:
+    with suppress(msgspec.MsgspecError):
+        spec = decode_json(model.spec or model.step_spec, InputSpec)
+        if spec.step_data or spec.task in TASKS:
+            return spec
+    raise PlatformError(  # from a newer server
+        f"the server describes the model {model.name!r} in a format that this client does not know",
+        remedy="install the release of mpidl that the server has, or send a .npz file",
+    )
 
 
 def check_input_file(path: Path) -> None:

@@ -112,6 +112,7 @@ class ModelDescription(msgspec.Struct, frozen=True):
         spec: The model's input schema (`InputSpec`) as JSON, which clients use to parse input
             files; "" if not provided.
         origin: The source of `inputs`; see `TensorOrigin`.
+        step_spec: The same as `spec` for a custom step that was trained on a stored dataset.
     """
 
     name: str
@@ -121,6 +122,7 @@ class ModelDescription(msgspec.Struct, frozen=True):
     ranks: int
     spec: str = ""
     origin: str = "model"
+    step_spec: str = ""
 
 
 def encode_request(
@@ -231,10 +233,10 @@ class Client:
         inputs, outputs = self.tensors(name, has_batch_axis=config.max_batch_size > 0)
         counts = [group.get("count") for group in config.instance_group]
         ranks = sum(count for count in counts if isinstance(count, int))
-        spec = config.parameters.get("spec", {}).get("string_value", "")
-        origin = config.parameters.get("tensors", {}).get("string_value", "model")
+        given = {key: value.get("string_value", "") for key, value in config.parameters.items()}
+        details = given.get("spec", ""), given.get("tensors") or "model", given.get("step_spec", "")
         limit = config.max_batch_size
-        return ModelDescription(name, inputs, outputs, limit, max(1, ranks), spec, origin)
+        return ModelDescription(name, inputs, outputs, limit, max(1, ranks), *details)
 
     def infer(
         self, name: str, inputs: Mapping[str, NDArray[Any]], seed: int | None = None

@@ -190,9 +190,8 @@ def describe_model(server: Server, name: str) -> ModelDescription:
     version = server.repository.find(name, "")
     about, ranks = version.about, sum(worker.alive for worker in version.workload.workers)
     most = version.settings.max_batch_size
-    return ModelDescription(
-        name, about.inputs, about.outputs, most, max(1, ranks), about.spec, about.origin
-    )
+    details = about.spec, about.origin, about.step_spec
+    return ModelDescription(name, about.inputs, about.outputs, most, max(1, ranks), *details)
 
 
 def describe_models(server: Server) -> list[ModelDescription]:

@@ -58,6 +58,8 @@ def _config_parameters(version: Version) -> dict[str, dict[str, str]]:
         parameters["generate"] = "true"
     if about.spec:
         parameters["spec"] = about.spec
+    if about.step_spec:
+        parameters["step_spec"] = about.step_spec
     if about.is_module:
         parameters["tensors"] = about.origin
     parameters |= schema_as_strings(version)

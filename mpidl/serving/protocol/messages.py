@@ -131,6 +131,7 @@ class Loaded(msgspec.Struct, frozen=True):
         processor: The files of a transformers model's tokenizer, if the model generates text.
         no_text: The reason why the model does not generate text.
         origin: The source of `inputs`.
+        step_spec: `spec` for a custom step on a stored dataset. Clients of 0.13.0 reject it there.
     """
 
     inputs: tuple[TensorSpec, ...]
@@ -149,6 +150,7 @@ class Loaded(msgspec.Struct, frozen=True):
     processor: dict[str, bytes] = {}
     no_text: str = ""
     origin: TensorOrigin = "model"
+    step_spec: str = ""
 
     @property
     def is_module(self) -> bool:

@@ -153,6 +153,7 @@ class ModuleModel:
             with stream.drawing():
                 batch = self.predictor.collate(records, range(count))
         else:
+            inputs = self.predictor._step_arrays.complete(inputs)
             fields = {} if fields is None else fields
             for name, values in inputs.items():
                 is_text = isinstance(values, list)

@@ -24,8 +24,8 @@ from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.completion import GenerationEngine
 from mpidl.generation.engine import BLOCK
 from mpidl.generation.text import model_eos_tokens
+from mpidl.inference.inputs.entrance import without_opener_code
 from mpidl.inference.inputs.ids import Columns
-from mpidl.inference.inputs.opener import without_opener_code
 from mpidl.inference.model_group import ModelGroup
 from mpidl.inference.outputs import Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
@@ -56,7 +56,7 @@ from mpidl.serving.protocol.messages import (
 )
 from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec, check_finite, describe_tensor
 from mpidl.serving.workers.records import Fields, RecordModel
-from mpidl.task import FieldSpec
+from mpidl.task import FieldSpec, InputSpec
 
 if TYPE_CHECKING:
     from mpidl.serving.workers.modules import ModuleModel
@@ -218,6 +218,11 @@ def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ..
     return field.mean, (2.0**64,) if field.is_integer else field.std
 
 
+def _encode_spec(spec: InputSpec) -> str:
+    sent = without_opener_code(spec).with_grids(spec.grids, MAX_SENT_VALUES)
+    return msgspec.json.encode(sent).decode()
+
+
 class ServedModel:
     """A model loaded on a worker.
 
@@ -263,6 +268,9 @@ class ServedModel:
             int(predictor.model.parameters.values.nbytes) if predictor.has_run else 0,
             takes_records=predictor.processor is not None,
             origin=origin,
+            step_spec=_encode_spec(predictor.spec)
+            if self._module and predictor.spec.step_data
+            else "",
         )
 
     @np.errstate(over="ignore")  # zeros may be far outside the range of a logarithmic model
@@ -298,11 +306,7 @@ class ServedModel:
             int(values.nbytes),
             0,
             () if ids else tuple(map(_outlier_scale, predictor.spec.features)),
-            msgspec.json.encode(
-                without_opener_code(predictor.spec).with_grids(
-                    predictor.spec.grids, MAX_SENT_VALUES
-                )
-            ).decode(),
+            _encode_spec(predictor.spec),
             model_eos_tokens(predictor.config.model),
         )
 

@@ -17,7 +17,7 @@ from mpidl.data.prepare.growing.records import SampleSchema
 from mpidl.data.schema.field import LONGEST, Arrays, Field, FieldMetadata, plain_name, to_storable
 from mpidl.data.schema.grid import MAX_COORDINATE, NO_GRID, NO_GRIDS, FieldGrid
 from mpidl.data.schema.grids_file import MAX_REPEATED_VALUES, count_large_values
-from mpidl.data.schema.missing import are_all_finite
+from mpidl.data.schema.missing import are_all_finite, fill_masked
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan, Role
 from mpidl.data.schema.sequences import to_utf8
 from mpidl.data.sources.axes import Dimension, name_axes
@@ -42,11 +42,8 @@ def to_host_array(value: object) -> np.ndarray:
         value = array_module(value).asarray(value).get()
     elif isinstance(value, list | tuple) and any(map(is_device, value)):
         value = [to_host_array(item) for item in value]
-    if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
-        remedy = "pass array.filled(numpy.nan), and open the writer with missing=True"
-        raise DataError("a masked array cannot be stored with its mask", remedy=remedy)
     try:
-        return np.asarray(value)
+        return np.asarray(fill_masked(value))
     except ValueError:
         remedy = "pad them, or store samples of varying size with mpidl shard data.py:NAME"
         raise DataError("the samples of a field must have one shape", remedy=remedy) from None

@@ -321,7 +321,7 @@ class Planner(NamedTuple):
             new = sorted(set(profile.strings) - set(plan.words))
             if plan.kind != "word" or not new:
                 return ""
-            return (
+            return WarningText(
                 f"the model does not know some categories, such as {new[0]!r}: they are encoded "
                 "as all zeros"
             )

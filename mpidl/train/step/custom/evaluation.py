@@ -19,6 +19,7 @@ from mpidl.modeling.inputs import Inputs
 from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.step import StepContext
 from mpidl.task import AUTO, Evaluation
+from mpidl.task.spec import StepData
 from mpidl.train.evaluator import Evaluator, log_direction
 from mpidl.train.feed.data_sets import DataSets
 
@@ -133,12 +134,14 @@ def open_step_evaluator(
     for name in sorted({*needed.values()} - {"loss"}):
         log_direction(inputs.task, name)
     position, train = describe_run(config, epoch_steps, data.context), config.train
+    is_stored = "train" not in config.data.custom_splits
+    trained = StepData(dict(data.train.manifest.fields)) if is_stored else None
     evaluators: list[Evaluator] = []
     for split, where in config.data.held_out.items():
         reader = data.open_held_out(split)
         with data.context.fail_together(f"checking the {split} data"):
             select_fields(config.data, reader, where)
-            source = BatchSource(config, reader)
+            source = BatchSource(config, reader, trained)
         role: Literal["validation", "test"] = "test" if evaluators else "validation"
         plan = EvaluationPlan(
             train.global_batch, train.micro_batches, replace(position, split=role)

@@ -12,7 +12,7 @@ import pytest
 import mpidl
 from mpidl.checkpoint.file.format import version_for
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.inference.inputs.opener import without_opener_code
+from mpidl.inference.inputs.entrance import without_opener_code
 from mpidl.inference.predict import Predictor
 from mpidl.storage import is_sealed, read_bytes
 from tests.support.commands import configure

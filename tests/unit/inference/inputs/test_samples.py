@@ -21,6 +21,7 @@ from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source, source_from_arrays
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.errors import DataError
+from mpidl.inference.inputs.entrance import open_new
 from mpidl.inference.inputs.ids import encode_key, find_key
 from mpidl.inference.inputs.samples import RawSamples, identify_samples, open_samples
 from mpidl.inference.jobs.arrays import batch_size, chunk_size
@@ -267,7 +268,8 @@ def test_what_is_assumed_of_raw_files_is_said(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "a.csv").write_text("1,2,3\n4,5,6\n")
-    assert len(open_samples([tmp_path / "a.csv"], make_task(VECTORS), init())) == 2
+    with open_new(make_task(VECTORS), [tmp_path / "a.csv"]) as opened:
+        assert len(opened.samples) == 2
     assert "header" in capsys.readouterr().err
 
 

@@ -376,7 +376,7 @@ def test_complex_and_unusual_inputs():
     unequal = [parts[0], parts[1, :4]]
     with raises(ShapeError, match="one shape"):
         model(unequal)
-    with raises(DataError, match="one array"):
+    with raises(DataError, match="one shape"):
         run.predict(unequal)
     with raises(DataError, match="one shape"):
         write("other", {}, u=unequal, v=[1.0, 2.0])

@@ -1,0 +1,163 @@
+"""Reads the samples of `Run.fit` like the earlier run's, and stores them with its knowledge."""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack, nullcontext, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import cast
+
+from msgspec import structs
+
+from mpidl.api.inputs.labeled import is_xarray_dataset
+from mpidl.api.inputs.labels import Coding
+from mpidl.api.inputs.named import as_dataset, as_file, coding_of
+from mpidl.api.inputs.samples import Pair, SampleOptions, read_samples
+from mpidl.comm.context import Context
+from mpidl.data.prepare.matching import fit_to_fields
+from mpidl.data.schema.column_units import is_same_unit
+from mpidl.data.schema.field import Field, Statistics
+from mpidl.data.schema.manifest import Manifest
+from mpidl.data.sources.source import Source
+from mpidl.errors import DataError
+from mpidl.inference.custom.as_trained import compare_units
+from mpidl.inference.inputs.entrance import (
+    NORMALIZED_FOR,
+    ModelOpener,
+    open_new,
+    warn_of_skipped_function,
+)
+from mpidl.log import logger, route_messages
+from mpidl.modeling.by_name import describe_other_axes, warn_of_other_labels
+from mpidl.task import FieldSpec, InputSpec
+
+
+class TuningReader:
+    """Reads each split of one call.
+
+    Args:
+        is_newest: Whether the defaults read all files like the training data. Earlier ones do so
+            only if a file cannot be read on its own, or may hold the codes of --missing-value.
+    """
+
+    def __init__(self, spec: InputSpec, is_newest: bool, resources: ExitStack) -> None:
+        self._spec, self._is_newest, self._resources = spec, is_newest, resources
+        self._opener = ModelOpener(spec, None)
+        self._keeps_plan = is_newest
+
+    def read(self, pair: Pair, wish: SampleOptions, context: Context) -> tuple[Source, Coding]:
+        """Replace `read_samples`. Collective."""
+        if wish.tokens or (wish.coding is None and context.size > 1):  # the ranks must agree
+            return read_samples(pair, wish, context)
+        messages = nullcontext() if context.is_root else route_messages(None)
+        with context.fail_together("reading x and y"), messages:
+            source, coding = self._read_alone(pair, wish, context.alone())
+            known = {n: spec for n, f in source.fields.items() if (spec := self._find(n, f))}
+            for warning in compare_units(source.fields, known, "x"):
+                logger.shared_warning(warning)
+            return source, coding
+
+    def _read_alone(
+        self, pair: Pair, wish: SampleOptions, context: Context
+    ) -> tuple[Source, Coding]:
+        spec = self._spec
+        # Codes and other axes prove that reading the input on its own would be wrong.
+        has_codes = bool(spec._missing_codes) and not spec.opener
+        has_other_axes = wish.uses_axes and bool(describe_other_axes(spec, pair.x))
+        is_first = self._is_newest or has_codes or has_other_axes
+        if is_first and not wish.reading:
+            with suppress(DataError):
+                if result := self._read_as_trained(pair):
+                    return result
+        try:
+            source, coding = self._read_directly(pair, wish, context, uses_names=is_first)
+            for name, field in source.fields.items():
+                if (
+                    field.role == "feature"
+                    and source.samples
+                    and (known := self._find(name, field))
+                ):
+                    _require_shape(field, known)
+        except DataError:
+            if not wish.reading and (result := self._read_as_trained(pair)):
+                return result
+            raise
+        if spec.opener and isinstance(pair.x, str | Path) and not self._is_newest:
+            warn_of_skipped_function(spec.opener, Path(pair.x))
+        return source, coding
+
+    def _read_directly(
+        self, pair: Pair, wish: SampleOptions, context: Context, *, uses_names: bool
+    ) -> tuple[Source, Coding]:
+        x, y = pair
+        if self._is_newest and isinstance(x, str | Path):
+            (x,) = self._resources.enter_context(self._opener.opening([Path(x)]))
+        elif uses_names and wish.uses_axes and (dataset := as_dataset(x, self._spec)) is not None:
+            with suppress(DataError):
+                return read_samples(Pair(dataset, y), wish, context)
+        if not (wish.uses_axes and is_xarray_dataset(x)):
+            warn_of_other_labels(self._spec, x, self._spec.features)
+        return read_samples(Pair(x, y), wish, context)
+
+    def _read_as_trained(self, pair: Pair) -> tuple[Source, Coding] | None:
+        spec = self._spec
+        is_scored = bool(spec.target.fields)
+        if spec.plan is None or (file := as_file(pair, spec)) is None:
+            return None
+        paths, opener = [file.path], self._opener
+        opening = open_new(spec, paths, None, file.options, scored=is_scored, function=opener)
+        source = replace(cast(Source, self._resources.enter_context(opening).source), notes=())
+        self._keeps_plan |= isinstance(pair.x, str | Path)
+        if names := spec.target.class_names:
+            labels = {n: structs.replace(f, class_names=names) for n, f in source.labels.items()}
+            source = fit_to_fields(source, labels, str(file.path))
+        return source, coding_of(spec) if is_scored else Coding()
+
+    def amend(self, manifest: Manifest) -> Manifest:
+        """Return a manifest with the earlier normalization, columns and way to read new files."""
+        fields = {
+            name: _described_as(field, known) if (known := self._find(name, field)) else field
+            for name, field in manifest.fields.items()
+        }
+        plan = manifest.plan
+        if self._spec.plan and self._keeps_plan:
+            plan = structs.replace(plan or self._spec.plan, opener=self._spec.opener)
+        return structs.replace(manifest, fields=fields, plan=plan)
+
+    def _find(self, name: str, field: Field) -> FieldSpec | None:
+        """Return the model's spec of a field, matched by name or as the only field of its role."""
+        known = self._spec.features if field.role == "feature" else self._spec.target.fields
+        matches = [spec for spec in known if spec.name == name]
+        return next(iter(matches or (known if len(known) == 1 else ())), None)
+
+
+def _require_shape(field: Field, spec: FieldSpec, *, agreed: bool = False) -> None:
+    if field.shape != spec.shape:
+        raise DataError(
+            f"the samples have shape {field.shape}, but the model expects {spec.shape}",
+            where="x" if field.role == "feature" else "y",
+            remedy="give samples of that shape, or train a new model: mpidl.fit",
+            agreed=agreed,
+        )
+
+
+def _described_as(field: Field, spec: FieldSpec) -> Field:
+    """Return `field` with the columns, the mean and the standard deviation of the earlier model."""
+    _require_shape(field, spec, agreed=True)
+    if spec.columns and not field.columns:  # without them, windows would count as gray images
+        field = structs.replace(field, columns=spec.columns, reference=spec.reference)
+    if not is_same_unit(field.units or "", spec.units or ""):
+        field = structs.replace(
+            field, reference={**(field.reference or {}), NORMALIZED_FOR: spec.units}
+        )
+    if field.statistics is None:
+        return field
+    spec = spec.without_log()
+    center = spec.center or spec.mean
+    means = center if len(center) > 1 else ()
+    stds = spec.std if len(spec.std) > 1 else ()
+    statistics = Statistics.with_checksum(
+        math.fsum(center) / len(center), math.fsum(spec.std) / len(spec.std), means, stds
+    )
+    return structs.replace(field, statistics=statistics, missing=spec.missing or field.missing)

@@ -1,0 +1,98 @@
+"""The rules of `open_new` and `read_arrays` that the matrix of entrances has no cell for."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import mpidl
+from mpidl.cli.main import main
+from mpidl.data import Reader, ShardWriter
+from mpidl.data.opener.conversion import convert_array, convert_frame
+from mpidl.data.schema.missing import fill_masked
+
+MASKED = np.ma.masked_equal([[1, 0, 3], [0, 5, 6]], 0)
+FILLED = [[1, np.nan, 3], [np.nan, 5, 6]]
+READER = """
+import pandas
+
+def flip(path):
+    frame = pandas.read_csv(path).rename(columns={"minus_a": "a"})
+    return frame.assign(a=-frame.a)
+"""
+
+
+@pytest.mark.parametrize(
+    "value", [MASKED, list(MASKED), tuple(MASKED), [list(row) for row in MASKED]]
+)
+def test_no_wrapper_hides_a_mask(value, tmp_path):
+    np.testing.assert_array_equal(fill_masked(value), FILLED)
+    np.testing.assert_array_equal(convert_array([value], "x"), [FILLED])
+    with ShardWriter(tmp_path / "set", labels="y", missing=True) as writer:
+        writer.append(x=value, y=[0.0, 1.0])
+    with Reader(tmp_path / "set") as reader:
+        np.testing.assert_array_equal(reader.read([(0, 2)])["x"], FILLED)
+
+
+def test_a_lazy_array_keeps_its_mask():
+    class Lazy:
+        __module__ = "dask.array.core"
+
+        def compute(self):
+            return MASKED
+
+    np.testing.assert_array_equal(convert_array([Lazy()], "x"), [FILLED])
+
+
+def test_a_cell_keeps_its_mask():
+    pandas = pytest.importorskip("pandas")
+    table = convert_frame(pandas.DataFrame({"x": list(MASKED)}))
+    np.testing.assert_array_equal(np.array(table["x"].to_pylist(), float), FILLED)
+
+
+def test_values_without_a_mask_stay_as_they_are():
+    labels, rows = np.ma.array([1, 2]), [[1, 2], [3, 4]]
+    assert fill_masked(labels) is labels
+    assert fill_masked(rows) is rows
+    dates = np.ma.array(np.array(["2020-01-01", "2020-01-02"], "M8[D]"), mask=[0, 1])
+    assert np.isnat(fill_masked(dates)).tolist() == [False, True]
+
+
+def train(options, defaults="0.14"):
+    a, b = np.random.default_rng(0).normal(size=(2, 60))
+    np.savetxt("raw.csv", np.c_[a, b, a + b], delimiter=",", header="a,b,y", comments="")
+    assert main(f"shard raw.csv --label y --out data {options}".split()) == 0
+    return mpidl.fit("data", model="mlp", epochs=1, defaults=defaults, output="run", verbose=False)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_a_code_is_missing_only_in_its_column(dtype, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run = train("--missing mean --missing-value b=-99.9")
+    model = mpidl.load_model("run")
+    coded, gaps = (np.array([[-99.9, 1], [1, gap]], dtype) for gap in (-99.9, np.nan))
+    for function in (run.predict, model.predict, model.gradient, model.jacobian):
+        np.testing.assert_array_equal(function(coded), function(gaps))
+    assert model(coded)[0] != model(np.array([[np.nan, 1]], dtype))[0]
+
+
+@pytest.mark.parametrize(
+    ("defaults", "column", "applies"),
+    [("0.13", "a", False), ("0.13", "minus_a", True), ("0.14", "a", True)],
+)
+def test_fine_tuning_applies_the_function_unless_the_file_may_be_converted(
+    defaults, column, applies, tmp_path, monkeypatch, capsys
+):
+    pytest.importorskip("pandas")
+    monkeypatch.chdir(tmp_path)
+    Path("reader.py").write_text(READER)
+    run = train("--open reader.py:flip", defaults)
+    Path("new.csv").write_text(f"{column},b,y\n" + "".join(f"{n}.5,1.5,0.5\n" for n in range(8)))
+    capsys.readouterr()
+    tuned = run.fit("new.csv", "y", epochs=1, test=None, output="tuned", verbose=False)
+    assert (
+        "warning: new.csv is read directly, although reader.py:flip" in capsys.readouterr().err
+    ) != applies
+    with Reader(tuned.predictor.config.data.train) as reader:
+        assert (reader.read([(0, 8)])["features"][:, 0] < 0).all() == applies
+    assert bool(tuned.predictor.spec.opener) == applies
