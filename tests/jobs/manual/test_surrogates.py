@@ -64,6 +64,7 @@ def test_the_c_program(terminal, export, source, build):
 
 @pytest.mark.slow
 @pytest.mark.needs("compilers")
+@shows("examples/radiation/README.md", "A new case")
 @shows("docs/guide/inference.md", "Newton iterations")
 @checks("docs/guide/inference.md", build="-DSURROGATE", call="call net_jacobian")
 def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
