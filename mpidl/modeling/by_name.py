@@ -103,7 +103,7 @@ def _replace_codes(array: np.ndarray, codes: np.ndarray) -> np.ndarray:
         return array
     xp = array_module(array)
     for row in codes.astype(array.dtype) if array.dtype.kind == "f" else codes:
-        if (is_code := array == xp.asarray(row)).any():
+        if xp.count_nonzero(is_code := array == xp.asarray(row)):
             array = xp.where(is_code, np.nan, array)
     return array
 
@@ -222,8 +222,10 @@ def has_named_columns(spec: InputSpec, fields: Sequence[FieldSpec], batch: objec
 
 def _find_source(column: str, names: Sequence[str]) -> str:
     """Return the name that holds a column: itself, or "soil" for "soil=clay"; "" if none does."""
+    if column in names:
+        return column
     prefixes = accumulate(column.split("="), "{}={}".format)
-    return next((name for name in (column, *prefixes) if name in names), "")
+    return next((name for name in prefixes if name in names), "")
 
 
 def gather_fields(spec: InputSpec, fields: Sequence[FieldSpec], batch: object) -> Arrays:

@@ -23,6 +23,7 @@ BATCH_SIZES = {"slurm": 1000, "jobs": 200, "other": 600, "ranks": 800, "peer": 3
 # the most. Two long batches keep the cores busy while the other kinds wait for their processes, and
 # two short ones come last, so that all workers end together.
 UNIT_CUTS = 0, 0.22, 0.4, 0.85, 1
+LONG_BATCH = 1000  # unit tests, which would otherwise run alone at the end of `make test`
 OVERTIME_SECONDS = 240  # after --minutes, for the tests that are running
 
 
@@ -52,6 +53,8 @@ def make_batches(items):
             parts = cut(group, UNIT_CUTS)[::-1]
             first += parts[:2]
             batches += parts[2:]
+        elif kind == "unit" and len(group) > LONG_BATCH:
+            first += cut(group, (0, 0.5, 1))
         else:
             batches += cut(group, [number / count for number in range(count + 1)])
     return first + sorted(batches, key=lambda batch: list(BATCH_SIZES).index(find_kind(batch[0])))

@@ -27,6 +27,7 @@ from mpidl.nn.layers.containers import Composite
 from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.nn.storage import WholeStorage
 from mpidl.task import InputSpec
+from mpidl.task.columns import number_values
 from mpidl.task.regression import Regression
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT
 
@@ -106,7 +107,7 @@ def _make_plan(units: UnitConverter) -> object | None:
         return None
     empty = np.empty((0, *units.model.output_shape), chain.dtype)
     plan: object = _extension.prepare(
-        {**chain.list_arrays(), **_list_settings(units, chain), "codes": _list_codes(units.spec)},
+        {**chain.list_arrays(), **_list_settings(units, chain), **_list_codes(units.spec)},
         encoded,
         tuple((field.name, tuple(field.shape)) for field in units.spec.features),
         units.from_outputs(empty).shape[1:],
@@ -115,16 +116,15 @@ def _make_plan(units: UnitConverter) -> object | None:
     return plan
 
 
-def _list_codes(spec: InputSpec) -> np.ndarray:
-    """Return rows with a number of --missing-value, or NaN, for each input."""
-    codes = spec._missing_codes
-    parts = []
-    for field in spec.features:
-        part = np.full((max(map(len, codes.values()), default=0), *field.shape), np.nan)
-        for row, numbers in enumerate(codes.get(field.name, ())):
-            part[row] = numbers if len(numbers) > 1 else numbers[0]
-        parts.append(part.reshape(len(part), math.prod(field.shape)))
-    return np.concatenate(parts, axis=1)
+def _list_codes(spec: InputSpec) -> dict[str, np.ndarray]:
+    """Return the numbers of --missing-value, and the input to which each one applies."""
+    codes, inputs = [np.empty(0)], [np.empty(0, np.int64)]
+    for field, numbers in zip(spec.features, number_values(spec.features), strict=True):
+        for row in spec._missing_codes.get(field.name, ()):
+            values = np.broadcast_to(row, numbers.shape)
+            codes.append(values[~np.isnan(values)])
+            inputs.append(numbers[~np.isnan(values)])
+    return {"code": np.concatenate(codes), "code_input": np.concatenate(inputs)}
 
 
 def _has_plain_passes(units: UnitConverter) -> bool:
