@@ -164,9 +164,6 @@ class Terminal:
     def assert_shown(self, block: Block, output: str, *varying: str) -> None:
         """Assert that `output` contains the output that a page shows; see `shown.py`."""
         difference = find_difference(self.text(block), output, varying)
-        Path(f"/tmp/shown/{Path(block.page).stem}-{block.line}.json").write_text(
-            json.dumps([block.page, block.text, output, varying])
-        )
         assert not difference, f"{block}: {difference}"
 
     def prepare(self, *commands: str) -> dict[str, Any]:
