@@ -19,6 +19,7 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.settings import reject_hand_built
 from mpidl.comm.context import Context
 from mpidl.config.defaults import has_default
+from mpidl.data.schema.field import is_cut
 from mpidl.files.decoding import decode_tree
 from mpidl.task import InputSpec
 
@@ -66,7 +67,9 @@ class Earlier:
             reader=reader.read,
         )
         kept = [(f.name, f.mean, f.std) for f in (*spec.features, *spec.target.fields)]
-        purpose = repr(kept) + (" with its plan" if is_newest else "")
+        # A copy that 0.13.0 has stored lacks the plan, and the columns of windows.
+        has_windows = any(field.columns and is_cut(field) for field in spec.features)
+        purpose = repr(kept) + (" with its plan" if is_newest or has_windows else "")
         return wish, replace(storage, amend=reader.amend, purpose=purpose)
 
     def settings(self, given: Tree, fields: Container[str]) -> Tree:

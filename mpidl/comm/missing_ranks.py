@@ -17,11 +17,10 @@ from mpidl.comm.activity import (
     retired,
 )
 from mpidl.comm.hangs.stacks import at_line, read_stacks
+from mpidl.comm.phases import ALL_ARRIVED
 
 NAMED = 20  # maximum number of lines in a report, and of ranges of ranks in a line
 SILENT = "does not answer: it has ended, is stopped, or computes without letting Python run"
-# Stored in flight records, where `mpidl why` looks for it
-ALL_ARRIVED = "all ranks are in this collective: messages are lost or very slow"
 DEADLOCK_REMEDY = (
     "make the same collective calls on all ranks, in the same order and with the same "
     "arguments; look for a branch or a loop length that depends on the rank"

@@ -30,6 +30,8 @@ _progress = 0
 # Called on one rank of a `ShardWriter` that appends: with "" when it resumes, and after each
 # commit with a text that identifies the commit
 commit_listeners: list[Callable[[str], None]] = []
+# Stored in flight records, where `mpidl why` looks for it
+ALL_ARRIVED = "all ranks are in this collective: messages are lost or very slow"
 
 
 class LoopListener:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from mpidl.comm.missing_ranks import ALL_ARRIVED
+from mpidl.comm.phases import ALL_ARRIVED
 from mpidl.fault.flight import PATIENCE, Event, Flight, delay
 from mpidl.files.outages import HEADLINE
 

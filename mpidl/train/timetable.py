@@ -22,8 +22,6 @@ from typing import TYPE_CHECKING, Protocol
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.plan import EPOCH_HOOK, RunPlan
-from mpidl.modeling.custom.build import step_layer
-from mpidl.nn.torch.lightning.classes import defines
 from mpidl.optim import RunState
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
@@ -74,10 +72,12 @@ def find_counting_code(parts: Parts, hooks: frozenset[str]) -> str:
         return "a callback's on_validation_end"
     if not parts.has_schedule:
         return "a scheduler of configure_optimizers"
-    if parts.task.spec.task == CUSTOM and defines(
-        step_layer(parts.model).module, "validation_step"
-    ):
-        return "the module's validation_step"
+    if parts.task.spec.task == CUSTOM:
+        from mpidl.modeling.custom.build import step_layer
+        from mpidl.nn.torch.lightning.classes import defines
+
+        if defines(step_layer(parts.model).module, "validation_step"):
+            return "the module's validation_step"
     return ""
 
 

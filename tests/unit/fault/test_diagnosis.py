@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mpidl.comm.missing_ranks import ALL_ARRIVED
+from mpidl.comm.phases import ALL_ARRIVED
 from mpidl.fault.diagnosis import Verdict, diagnose, state
 from mpidl.fault.flight import Collective, Event, Flight
 
