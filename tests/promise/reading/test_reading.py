@@ -16,7 +16,7 @@ from tests.promise.reading.corpus import CASES, digest, shard
 
 HERE = Path(__file__).parent
 RESULTS = {path.stem: json.loads(path.read_text()) for path in sorted(HERE.glob("*.json"))}
-PAGE = (HERE.parents[2] / "CHANGELOG.md").read_text()
+PAGE = (HERE.parents[2] / "docs/reference/compatibility.md").read_text()
 
 
 @pytest.mark.core("regression", "watts", "some units", "west", "fractions")
