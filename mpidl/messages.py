@@ -11,7 +11,7 @@ Example:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Self
 
 import msgspec
@@ -100,3 +100,10 @@ def text_from_parts(parts: Parts) -> str:
 def render_references(text: str, name: Callable[[Reference], str]) -> str:
     """Replace each reference to an option or setting in a message with `name(reference)`."""
     return "".join(part if isinstance(part, str) else name(part) for part in parts_of(text))
+
+
+def list_names(names: Iterable[str], limit: int = 5) -> str:
+    """Join the first few distinct names for a message, such as "a, b, c, d, e and 2 more"."""
+    unique = list(dict.fromkeys(names))
+    more = f" and {len(unique) - limit:,} more" if len(unique) > limit else ""
+    return ", ".join(unique[:limit]) + more

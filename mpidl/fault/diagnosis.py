@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from mpidl.comm.phases import ALL_ARRIVED
 from mpidl.fault.flight import PATIENCE, Event, Flight, delay
 from mpidl.files.outages import HEADLINE
+from mpidl.messages import list_names
 
 LATE = 3.0  # a rank is late if its heartbeat is this many seconds older than the newest
 PLACES = {
@@ -295,10 +296,9 @@ def _of_step(step: int) -> str:
 
 def name(flights: Sequence[Flight], *, nodes: bool = True) -> str:
     """Format ranks for a message: "rank 2 on node17", "ranks 0, 1, 2 and 61 more"."""
-    shown = ", ".join(str(flight.rank) for flight in flights[:8])
-    more = f" and {len(flights) - 8} more" if len(flights) > 8 else ""
+    shown = list_names((str(flight.rank) for flight in flights), 8)
     on = f" on {', '.join(sorted({flight.node for flight in flights})[:8])}" if nodes else ""
-    return f"rank{'s' if len(flights) > 1 else ''} {shown}{more}{on}"
+    return f"rank{'s' if len(flights) > 1 else ''} {shown}{on}"
 
 
 def state(flight: Flight, verdict: Verdict) -> str:

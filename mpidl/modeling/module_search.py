@@ -17,6 +17,7 @@ from mpidl.config.defaults import has_default
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DryRunError
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.nn import Layer, Model
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.losses.base import Loss
@@ -35,7 +36,6 @@ from mpidl.nn.specs import has_channels_second, to_torch_order
 from mpidl.task import InputSpec, Task
 from mpidl.task.regression import Regression
 from mpidl.usercode.code import is_code
-from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.module import TorchModule

@@ -20,12 +20,13 @@ from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.errors import FrozenWeightsError
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import RunState
 from mpidl.sync.consistency import tensor_checksum
 from mpidl.usercode.module_call import ModuleCall
-from mpidl.usercode.python_state import Export, PythonState, list_names
+from mpidl.usercode.python_state import Export, PythonState
 
 
 class ConstantState:

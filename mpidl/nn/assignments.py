@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.errors import ShapeError
 from mpidl.log import logger
+from mpidl.messages import list_names
 
 if TYPE_CHECKING:
     from mpidl.nn.parameters import FlatParameters
@@ -271,7 +272,5 @@ def _find_owner(view: Array) -> FlatParameters | None:
 
 def _warn(problem: str, names: Sequence[str], remedy: str) -> None:
     if names:
-        listed = ", ".join(names[:LISTED_NAMES])
-        if len(names) > LISTED_NAMES:
-            listed += f" and {len(names) - LISTED_NAMES} more"
+        listed = list_names(names, LISTED_NAMES)
         logger.shared_warning(f"{problem}: {listed}\n  what to do: {remedy}")

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.nn.specs import ALIGNMENT, Slot
-from mpidl.usercode.python_state import list_names
 
 RowIds = NDArray[np.int64]
 # Special row counts in messages. They are ordered like counts, and exact in float64.

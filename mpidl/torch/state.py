@@ -30,6 +30,7 @@ from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
 from mpidl.launch.observer import observed_step
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
@@ -44,7 +45,6 @@ from mpidl.torch.resume.verification import LoopVerification, NanWatch, saving_w
 from mpidl.torch.resume.writer import CommitWriter, fits_safely, join_commits
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
-from mpidl.usercode.python_state import list_names
 
 T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"

@@ -35,6 +35,7 @@ from mpidl.data.schema.field import is_cut
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.modeling.build import (
     build_for_data,
     build_strategy,
@@ -96,7 +97,6 @@ from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.torch_flags import prepare_cublas
 from mpidl.usercode.code import is_code
 from mpidl.usercode.construction import constructing, construction_options
-from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
     from mpidl.parallel.ranks import Division

@@ -14,12 +14,12 @@ from mpidl.config import Config
 from mpidl.config.defaults import has_default
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import MpidlError
+from mpidl.messages import list_names
 from mpidl.modeling.python_state import modules_of
 from mpidl.nn import Model
 from mpidl.train.feed.data_sets import DataSets
 from mpidl.usercode.code import SHIPPED
 from mpidl.usercode.construction import construction_options
-from mpidl.usercode.python_state import list_names
 
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
 BY_DEFAULT = "the defaults select one pass per rank"

@@ -21,6 +21,7 @@ from mpidl.data.admission import readers_of
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.errors import DataError, MpidlError
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.modeling.baselines.evidence import ModelErrors, PairedTest, StoredErrors
 from mpidl.modeling.baselines.fitting import (
     FittedBaselines,
@@ -61,7 +62,6 @@ from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, 
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.state.saver import Saver
 from mpidl.usercode.code import is_code
-from mpidl.usercode.python_state import list_names
 
 
 class _Evaluated(NamedTuple):

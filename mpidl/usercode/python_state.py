@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
 from mpidl.errors import ConfigError
 from mpidl.usercode.module_call import ModuleCall
-
-MAX_NAMES = 5  # in a message
 
 
 @dataclass(frozen=True)
@@ -99,10 +97,3 @@ class PythonState(ABC):
     def warnings(self, ranks: int) -> Iterator[str]:
         """Yield warnings about behavior that differs from PyTorch in a single process."""
         yield from ()
-
-
-def list_names(names: Iterable[str], limit: int = MAX_NAMES) -> str:
-    """Join the first few distinct names for a message, such as "a, b, c, d, e and 2 more"."""
-    unique = list(dict.fromkeys(names))
-    more = f" and {len(unique) - limit} more" if len(unique) > limit else ""
-    return ", ".join(unique[:limit]) + more

@@ -29,6 +29,7 @@ from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
 from mpidl.files import sharedfs
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger, route_notes
+from mpidl.messages import list_names
 
 MODULES = re.compile(r"^\S*(?:mpi|hdf5|cuda|python)\S*$", re.IGNORECASE | re.MULTILINE)
 SHOWN = 12  # modules
@@ -114,8 +115,7 @@ def _modules() -> Finding:
     modules = list(dict.fromkeys(MODULES.findall(done.stdout))) if done.returncode == 0 else []
     if not modules:
         return Finding("modules", "none with MPI, HDF5, CUDA or Python")
-    more = f" and {len(modules) - SHOWN} more" if len(modules) > SHOWN else ""
-    return Finding("modules", f"{', '.join(modules[:SHOWN])}{more}")
+    return Finding("modules", list_names(modules, SHOWN))
 
 
 LIMIT = 5 * MINUTE  # of the job, which needs half a minute

@@ -56,7 +56,7 @@ from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import fill_value_of, h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 SamplePer = Literal["row", "file", "group"]
 SUFFIXES = (".h5", ".hdf5", ".hdf")

@@ -45,7 +45,7 @@ from mpidl.data.tables.arrow_file import ArrowTable
 from mpidl.data.tables.columns.kinds import is_id
 from mpidl.data.tables.stored import StoredTable, is_array, is_number_type, lists_to_array
 from mpidl.errors import DataError
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 ID = "id"  # the field of integer ids
 PAIR = ["prompt", "completion"]

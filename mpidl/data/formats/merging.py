@@ -25,7 +25,7 @@ from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, name_files, read_values
 from mpidl.errors import DataError
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 COMPARED_BYTES = 32 << 20  # of a shared variable at a time
 

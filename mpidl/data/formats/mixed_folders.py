@@ -11,6 +11,7 @@ from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES
 from mpidl.data.tables.folders import ARROW_SUFFIXES
 from mpidl.errors import DataError
 from mpidl.files import reading
+from mpidl.messages import list_names
 
 MAX_NAMED = 3  # files in a message
 
@@ -70,9 +71,7 @@ class FolderChoice:
         return files
 
     def _warn(self, folder: Path, omitted: Sequence[Path], remedy: str) -> None:
-        names = ", ".join(file.name for file in omitted[:MAX_NAMED])
-        if len(omitted) > MAX_NAMED:
-            names += f" and {len(omitted) - MAX_NAMED:,} more"
+        names = list_names((file.name for file in omitted), MAX_NAMED)
         self.warnings.append(
             f"{folder} has several kinds of data, and these files are omitted: {names}; {remedy}"
         )

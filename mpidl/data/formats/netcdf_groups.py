@@ -16,7 +16,7 @@ from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Roles
 from mpidl.data.sources.variables import VariableOptions
 from mpidl.errors import DataError
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 
 class GroupChoice(NamedTuple):

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from mpidl.data.schema.plan import OpenerPlan
 from mpidl.errors import DataError
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 ResultKind = Literal["Dataset", "DataFrame", "dict"]
 

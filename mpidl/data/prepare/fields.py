@@ -31,7 +31,7 @@ from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.log import logger
-from mpidl.messages import MessageText, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase, list_names
 
 # A label with more classes must use a tenth of them; otherwise it holds years, postcodes or such
 SPARSE_CLASSES = 1000
@@ -437,9 +437,8 @@ def _describe_gaps(features: Sequence[str], counts: Any) -> str:
     """Return which table columns lack values, given the count for each of the `features`."""
     pairs = zip(features, counts, strict=True)
     gaps = {repr(feature.partition("=")[0]): int(count) for feature, count in pairs if count}
-    more = f" and {len(gaps) - 10} more" if len(gaps) > 10 else ""
     verb = "lacks" if len(gaps) == 1 else "lack"
-    return f"{', '.join([*gaps][:10])}{more} {verb} {sum(gaps.values()):,} value(s)"
+    return f"{list_names(gaps, 10)} {verb} {sum(gaps.values()):,} value(s)"
 
 
 def _note_mark(name: str, extent: tuple[float, float], tallies: Sequence[Tally]) -> None:

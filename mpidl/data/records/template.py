@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from mpidl.compat import differences
 from mpidl.data.records.record import FileRecord
 from mpidl.errors import ConfigError, DataError
+from mpidl.messages import list_names
 from mpidl.pretrained.limits import find_nesting_problem
 from mpidl.storage import current_operation
-from mpidl.usercode.python_state import list_names
 
 INPUTS = ("text", "text_pair", "prompt", "completion", "messages", "label")
 PRESETS = {

@@ -15,8 +15,8 @@ from mpidl.data.sources.axes import read_axes, sample_axis
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import LABEL_NAMES, Roles, Source, source_from_arrays
 from mpidl.errors import DataError
+from mpidl.messages import list_names
 from mpidl.options import Section
-from mpidl.usercode.python_state import list_names
 
 PARTS = {
     "train": ("train", "training", "tr", "trn"),

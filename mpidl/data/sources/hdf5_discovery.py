@@ -41,8 +41,7 @@ from mpidl.data.storage.hdf5 import (
 )
 from mpidl.errors import DataError, nearest, os_words
 from mpidl.files import reading
-from mpidl.messages import MessageText, Option
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import MessageText, Option, list_names
 
 Variable = TypeVar("Variable")
 # CF attributes that must match for the values of two files to be comparable
@@ -531,6 +530,5 @@ def remarks(file: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = 
     notes = [] if unpacked else note_packed(file.variables)
     left = [f"{name} ({why})" for name, why in file.left_out.items() if name not in used]
     if left:
-        more = f" and {len(left) - 8} others" if len(left) > 8 else ""
-        notes.append(f"cannot be fields: {', '.join(left[:8])}{more}")
+        notes.append(f"cannot be fields: {list_names(left, 8)}")
     return notes

@@ -15,7 +15,7 @@ from mpidl.data.schema.field import Arrays, FieldMetadata, Shape, to_storable
 from mpidl.data.schema.ragged import Integers, Ragged
 from mpidl.data.sources.source import Source, gather_ranks, rank_range
 from mpidl.errors import DataError
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 TEXT = "string"
 

@@ -32,6 +32,7 @@ from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces
 from mpidl.data.sources.questions import or_opener
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.files import meant
+from mpidl.messages import list_names
 from mpidl.options import Section
 from mpidl.registry import NoOptions
 
@@ -638,8 +639,7 @@ def equal_lengths(shapes: Mapping[str, tuple[int, ...]], where: str) -> int:
 
 def name_files(paths: Sequence[Path] | Sequence[str]) -> str:
     """Return the first few paths and the number of the others, for a message."""
-    more = len(paths) - SHOWN_FILES
-    return ", ".join(map(str, paths[:SHOWN_FILES])) + (f" and {more:,} more" if more > 0 else "")
+    return list_names(map(str, paths), SHOWN_FILES)
 
 
 def rank_range(count: int, context: Context | None) -> range:

@@ -33,9 +33,8 @@ from mpidl.data.sources.questions import STACKING, or_opener, suggest_opener
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
-from mpidl.messages import MessageText, Option
+from mpidl.messages import MessageText, Option, list_names
 from mpidl.options import Section
-from mpidl.usercode.python_state import list_names
 
 # Length in days, as UDUNITS defines it, of the time units that cftime rejects in most calendars
 _OTHER_UNITS = {"week": 7, "common_year": 365, "month": 365.242198781 / 12, "year": 365.242198781}
@@ -292,8 +291,7 @@ def _skipped_notes(
             "dimension)",
         )
     others = [name for name in usual if name not in names and dataset[name].dims]
-    more = f" and {len(others) - _SHOWN} others" if len(others) > _SHOWN else ""
-    shown = ", ".join(others[:_SHOWN]) + more
+    shown = list_names(others, _SHOWN)
     what = f"skipped variables without the sample dimension {dim!r}: {shown}"
     return (f"{what} (--feature keeps a static field)",) if others else ()
 

@@ -25,7 +25,7 @@ from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import StoredTable, unique_names
 from mpidl.errors import DataError, UnreadableError, nearest
 from mpidl.files import reading
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 DEEPEST = 4  # maximum group depth that is searched for tables
 MAX_OPEN = 8  # maximum number of files that stay open

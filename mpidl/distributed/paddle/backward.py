@@ -10,8 +10,8 @@ from paddle.optimizer import Optimizer
 
 from mpidl.distributed.paddle.gradients import PaddleReplica
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.patches.paddle import RUN_BACKWARD, optimized_parameters
-from mpidl.usercode.python_state import list_names
 
 
 class PaddleBackward:

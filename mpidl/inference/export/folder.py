@@ -20,12 +20,12 @@ from mpidl.inference.export.formats import AUTO, EXPORTERS, SHARD_MIB, Exporter,
 from mpidl.inference.export.preprocessing import list_outer_parts
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.models.custom import is_in_pytorch
 from mpidl.models.weights.module import find_submodule
 from mpidl.pretrained.folder import CONFIG, LABELS
 from mpidl.pretrained.processor import Processor
 from mpidl.storage import choose_protection, current_operation
-from mpidl.usercode.python_state import list_names
 from mpidl.usercode.stored_models import WEIGHTS, StoredModels, store_models
 
 ADAPTER, ADAPTER_CONFIG = "PEFT adapter", "adapter_config.json"

@@ -17,7 +17,7 @@ from mpidl.errors import ConfigError
 from mpidl.inference.export.shards import write_shards
 from mpidl.inference.export.unloaded import ParameterReader
 from mpidl.log import logger
-from mpidl.usercode.python_state import list_names
+from mpidl.messages import list_names
 
 _BLOCK = re.compile(r".*?\.\d+\.")  # such as "model.layers.3."
 _REMOTE = "transformers_modules."  # the package of remote code

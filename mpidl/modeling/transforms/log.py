@@ -18,6 +18,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.modeling.fields.survey import read_survey
 from mpidl.task import FieldSpec, Task
 from mpidl.task.columns import list_columns
@@ -235,5 +236,4 @@ def name_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> 
 
 
 def _join_names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return ", ".join(map(repr, names[:MAX_NAMED])) + more
+    return list_names(map(repr, names), MAX_NAMED)

@@ -16,6 +16,7 @@ from torch.autograd.graph import Node
 
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.errors import ConfigError, MpidlError
+from mpidl.messages import list_names
 from mpidl.nn.frozen import LOSS
 from mpidl.nn.layer import Backward, Layer, Runtime, ShapePreserving
 from mpidl.nn.losses.base import Loss, LossResult, squeeze
@@ -34,7 +35,7 @@ from mpidl.nn.torch.tensors import contiguous_copy, to_array, to_tensor, transpo
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
-from mpidl.usercode.python_state import Export, PythonState, list_names
+from mpidl.usercode.python_state import Export, PythonState
 
 STREAM = -1  # the last part of the key of random numbers; layers have their number there
 FORMS = "return the mean over the samples, losses.mean(), or a pair (sum, count)"

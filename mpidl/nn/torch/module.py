@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.errors import FrozenWeightsError, MpidlError, ShapeError
+from mpidl.messages import list_names
 from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.module_interface import TrialRequest
@@ -50,7 +51,7 @@ from mpidl.nn.torch.tracking.factory import WIDE, flat_tensors, move_module
 from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.usercode.module_call import ModuleCall
-from mpidl.usercode.python_state import Export, PythonState, list_names
+from mpidl.usercode.python_state import Export, PythonState
 
 _NOTHING = nullcontext()
 

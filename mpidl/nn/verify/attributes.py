@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from mpidl.messages import list_names
 from mpidl.nn.torch.batch_norm import local_batch_norm
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.snapshot import walk
@@ -35,7 +36,6 @@ from mpidl.usercode.inspection import (
     uses_itself_as_dict,
 )
 from mpidl.usercode.local import is_installed
-from mpidl.usercode.python_state import list_names
 
 HOOKS = private.HOOK_KEYS
 BOOKKEEPING = walk.BOOKKEEPING | {*private.LAZY_AND_RNN_KEYS, "_is_hf_initialized"}

@@ -16,6 +16,7 @@ from mpidl import distributed as dist
 from mpidl.accelerator.gpus import current_gpu
 from mpidl.comm import context as job
 from mpidl.errors import CheckpointError
+from mpidl.messages import list_names
 from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item, undo_casts
@@ -29,7 +30,6 @@ from mpidl.torch.resume.sources import has_state
 from mpidl.torch.saving import unwrap_module
 from mpidl.usercode import generators
 from mpidl.usercode.inspection import attributes_of, is_a, loaded, set_attribute
-from mpidl.usercode.python_state import list_names
 
 
 def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:

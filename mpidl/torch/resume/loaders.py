@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 from mpidl.compat import differences
+from mpidl.messages import list_names
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.sources import registered_loaders
-from mpidl.usercode.python_state import list_names
 
 _CONTINUES = (
     "the loader continues after batch {} of its epoch. If the script skips finished batches "

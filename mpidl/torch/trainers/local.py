@@ -10,11 +10,11 @@ import torch
 from mpidl.accelerator.checksums import dense_tensor
 from mpidl.errors import ConfigError
 from mpidl.launch.verify.fingerprints import PendingDigest
+from mpidl.messages import list_names
 from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.torch.batches.resumable import resumable
 from mpidl.torch.resume import sources
 from mpidl.usercode import generators
-from mpidl.usercode.python_state import list_names
 
 
 class LocalState:

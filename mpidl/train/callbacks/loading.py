@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from mpidl.config.callbacks import CALLBACKS, callback_code
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.models.weights.module import find_converted, find_module_source
 from mpidl.nn import Model
-from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
     from mpidl.train.callbacks.watch import ChangeWatch

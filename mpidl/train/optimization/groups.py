@@ -7,11 +7,11 @@ from dataclasses import replace
 from mpidl.config import OptimConfig
 from mpidl.errors import ConfigError
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.nn import FlatParameters
 from mpidl.nn.frozen import check_patterns, is_selected
 from mpidl.nn.specs import ParameterSpec
 from mpidl.optim import ParameterGroup
-from mpidl.usercode.python_state import list_names
 
 SETTING = "optim.groups"
 

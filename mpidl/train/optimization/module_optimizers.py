@@ -12,6 +12,7 @@ from mpidl.comm.context import Context
 from mpidl.compat.differences import PLATEAU_EVALUATIONS
 from mpidl.errors import ConfigError, MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.modeling.evaluate import TermSums
 from mpidl.nn.rows import TableRows
 from mpidl.optim import Optimizer, RunState
@@ -19,7 +20,6 @@ from mpidl.step import EPOCH_MEAN, StepContext, activate
 from mpidl.sync import AnyStrategy
 from mpidl.task import Evaluation
 from mpidl.train.evaluator import Evaluator
-from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.optim import BoundOptimizers, ChangedRun, SchedulerConfig

@@ -22,6 +22,7 @@ from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.modeling.build import rebuild_for_data
 from mpidl.modeling.python_state import changed_attributes, modules_of
 from mpidl.models.defaults import shorten
@@ -31,7 +32,6 @@ from mpidl.options import Place, full_names
 from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
 from mpidl.usercode.code import is_code
-from mpidl.usercode.python_state import list_names
 
 ACCEPT = "checkpoint.accept_changes"
 MAX_COMPARED = 1 << 28  # values; two more copies of a larger model may not fit into memory

@@ -17,10 +17,10 @@ from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files.decoding import decode_json
 from mpidl.files.outages import retrying
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.state.changes import flatten_settings
 from mpidl.usercode.code import is_code
-from mpidl.usercode.python_state import list_names
 
 DATASETS = ("data.train", "data.validation", "data.test")
 # The sections and settings that cannot change a weight before the first validation

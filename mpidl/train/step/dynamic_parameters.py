@@ -19,11 +19,11 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.usage import ATOL, RTOL, ParameterChange, ParameterUsage, Tracking
 from mpidl.optim import EMA, Optimizer, RunState
 from mpidl.sync import AnyStrategy
-from mpidl.usercode.python_state import list_names
 
 
 class Inexact(Enum):

@@ -35,7 +35,7 @@ from mpidl.data.tables.columns.profile import COMMA, Profile
 from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
 from mpidl.log import WarningText
-from mpidl.messages import MessageText, Option, Phrase
+from mpidl.messages import MessageText, Option, Phrase, list_names
 
 BAD_FLAG = -9.99e-29  # Sea-Bird's instruments write it for a missing value
 MIN_NAMES = 4  # different strings in a line that is reported as a header, not cell by cell
@@ -434,8 +434,7 @@ def _format_note(names: Sequence[str], text: str) -> str:
     if len(names) == 1:
         text = _OPTION.sub(lambda match: write_option(match[1], names[0], match[2]), text)
         return f"column {names[0]!r}: {text}"
-    more = f" and {len(names) - 10} more" if len(names) > 10 else ""
-    return f"columns {', '.join(map(repr, names[:10]))}{more}: {text}"
+    return f"columns {list_names(map(repr, names), 10)}: {text}"
 
 
 def _choose_dtype(profile: Profile) -> str:

@@ -14,6 +14,7 @@ from msgspec import structs
 from torch.nn.parameter import is_lazy
 
 from mpidl.errors import ConfigError
+from mpidl.messages import list_names
 from mpidl.nn.module_interface import TrialRequest
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.device import PROCESSORS
@@ -57,7 +58,6 @@ from mpidl.nn.torch.trial import (
 from mpidl.nn.torch.trial_up_to_0_9 import EvaluationPasses
 from mpidl.patches.private import finish_lazy_layer
 from mpidl.usercode.module_call import ModuleCall
-from mpidl.usercode.python_state import list_names
 
 
 def _create_lazy(tried: TrialInput, module: torch.nn.Module) -> None:

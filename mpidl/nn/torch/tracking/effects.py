@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from mpidl.messages import list_names
 from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.snapshot.walk import EXTRA_STATE, Path, Walk, display_name, is_buffer
 from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
 from mpidl.patches import private
 from mpidl.usercode import generators
 from mpidl.usercode.inspection import is_a
-from mpidl.usercode.python_state import list_names
 
 COMPARED_ELEMENTS = 1 << 20  # at once, in float64
 
