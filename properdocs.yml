@@ -73,6 +73,7 @@ nav:
       - "Baselines and the verdict": reference/baselines.md
   - "Reference: data":
       - "Formats": reference/formats.md
+      - "The dataset format": reference/dataset-format.md
       - "HDF5 layouts": reference/hdf5.md
       - "Grids, coordinates and volumes": reference/grids.md
       - "Large datasets": reference/large-datasets.md
@@ -84,7 +85,7 @@ nav:
       - "Batch systems: SLURM, PBS, LSF, Flux": reference/clusters.md
       - "Checkpoints, restarts and fault tolerance": reference/checkpoints.md
       - "Jobs on several nodes": reference/nodes.md
-      - "HPC centers: Cray MPICH, launchers and Lustre": reference/hpc-centers.md
+      - "HPC centers: a shared installation, Cray MPICH and Lustre": reference/hpc-centers.md
       - "Run in a container: Apptainer, Singularity, Pyxis": reference/containers.md
   - "Reference: scaling":
       - "Strategies": reference/strategies.md
@@ -135,3 +136,4 @@ nav:
       - "Kernels": design/kernels.md
       - "Inference and serving": design/inference.md
   - Architecture: architecture.md
+  - For contributors: contributors.md

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
 import re
 import shlex
 import sys
@@ -75,9 +76,15 @@ def load_extra(module: str, activity: str) -> Any:
         return importlib.import_module(module)
     except ImportError as error:
         package = module.partition(".")[0]
+        remedy = pip_install(EXTRAS[package])
+        # Outside a virtual environment, pip falls back to the user's own folder.
+        if sys.prefix != sys.base_prefix and not os.access(sys.prefix, os.W_OK):
+            remedy = (
+                f"this installation is read-only: ask its owner to run {remedy}, or add your own "
+                "environment (docs/reference/hpc-centers.md#users-who-need-further-packages)"
+            )
         raise PlatformError(
-            f"{activity} needs {package}, which cannot be imported: {error}",
-            remedy=pip_install(EXTRAS[package]),
+            f"{activity} needs {package}, which cannot be imported: {error}", remedy=remedy
         ) from error
 
 

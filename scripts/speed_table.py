@@ -11,16 +11,18 @@ from pathlib import Path
 from typing import NamedTuple
 
 PAGE = "docs/evidence/tables.md"
+NEW = "the `defaults` of `init`"
 Cells = dict[str, str]
 
 
 class Claim(NamedTuple):
-    """A row of the README. `plain` has the speedups without the recommended settings."""
+    """A row of the README. `plain` has the speedups without the recommended `setting`."""
 
     work: str
     anchor: str
     peer: str
     speedups: list[float]
+    setting: str = ""
     plain: list[float] | None = None
 
 
@@ -68,9 +70,9 @@ def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
     small = select(tables["surrogates"], "speedup over PyTorch", only="step.*float32")
     exported = select(tables["solver-calls"], "speedup", only="-O2")
     return [
-        Claim("training a PyTorch module", "pytorch-modules", "DDP", dense, dense_earlier),
-        Claim("a built-in model", "built-in-models", "DDP", built_in, []),
-        Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse, sparse_earlier),
+        Claim("training a PyTorch module", "pytorch-modules", "DDP", dense, NEW, dense_earlier),
+        Claim("a built-in model", "built-in-models", "DDP", built_in, NEW),
+        Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse, NEW, sparse_earlier),
         Claim("small float32 surrogates", "scientists-models", "PyTorch", small),
         Claim("calling an exported MLP", "calls-from-a-solver", "ONNX Runtime", exported),
     ]
@@ -96,16 +98,14 @@ def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
         Claim("the default all-reduce", "all-reduce-on-one-node", "Open MPI", divide(native, auto)),
         Claim("the ring", "", "Open MPI", divide(native, ring)),
         Claim("reading", "data-loading", "h5py or `np.memmap`", reading),
-        Claim("writing batches", "writing", "h5py", direct, journal),
+        Claim("writing batches", "writing", "h5py", direct, "`direct=True`", journal),
         Claim("sharding and staging", "sharding-and-staging", "h5py; a copy", copying),
         Claim("checkpoints", "checkpoints", "PyTorch", checkpoints),
     ]
 
 
-def format_range(speedups: list[float] | None) -> str:
+def format_range(speedups: list[float]) -> str:
     """Return the extremes with two significant digits."""
-    if not speedups:
-        return "same" if speedups is None else "not measured"
     ends = (f"{speedup:#.2g}".rstrip(".") for speedup in (min(speedups), max(speedups)))
     return " to ".join(dict.fromkeys(ends))
 
@@ -113,9 +113,10 @@ def format_range(speedups: list[float] | None) -> str:
 def summarize(root: Path) -> str:
     """Return the table for the README of the project at `root`."""
     tables = read_tables((root / PAGE).read_text())
-    lines = ["| work | peer | speedup | without these settings |", "| --- | --- | --- | --- |"]
+    lines = ["| work | peer | speedup | needs |", "| --- | --- | --- | --- |"]
     for claim in list_model_claims(tables) + list_transfer_claims(tables):
         work = f"[{claim.work}]({PAGE}#{claim.anchor})" if claim.anchor else claim.work
-        cells = work, claim.peer, format_range(claim.speedups), format_range(claim.plain)
-        lines.append(f"| {' | '.join(cells)} |")
+        needs = claim.setting + (f"; otherwise {format_range(claim.plain)}" if claim.plain else "")
+        cells = work, claim.peer, format_range(claim.speedups), needs
+        lines.append(f"| {' | '.join(cells)} |".replace("|  |", "| |"))
     return "\n".join(lines) + "\n"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from pathlib import Path
@@ -11,6 +12,7 @@ from mpidl.cli.arguments import ContainerCommand
 from mpidl.cli.command import NOTHING, Command, JsonObject
 from mpidl.comm import launcher
 from mpidl.comm.context import init
+from mpidl.environment import CLUSTER
 from mpidl.errors import ConfigError
 from mpidl.extras import find_torch_vendor
 from mpidl.log import print_messages
@@ -102,7 +104,17 @@ def _examine_cluster(args: DoctorCommand) -> tuple[list[Finding], Path]:
         f"Written by 'mpidl doctor --cluster' on {time.strftime('%Y-%m-%d')}; 'mpidl submit' reads "
         "it. Change [cluster] as you like: it stays when the file is written again.",
     )
-    save_profile(profile, path, header)
+    try:
+        save_profile(profile, path, header)
+    except OSError as error:
+        if args.output or not CLUSTER.value or os.access(path.parent, os.W_OK):
+            raise
+        raise ConfigError(
+            "cannot write the cluster settings that MPIDL_CLUSTER names",
+            file=path,
+            remedy="'mpidl submit' can use them as they are; for your own settings, run "
+            "'unset MPIDL_CLUSTER' and repeat the command",
+        ) from error
     data = str(args.data.absolute())
     order = ProbeOptions(args.nodes, args.wait, args.partition, args.account, data)
     with print_messages():

@@ -1,7 +1,8 @@
 """Inference and data handling for model-parallel models.
 
 `RankSamples` and `LocalRows` select this rank's part of each sample under sequence (spatial)
-parallelism. `DividedForward` runs a forward-only pass through all pipeline stages.
+parallelism, in which each rank has a slice of the sample's first axis. `DividedForward` runs a
+forward-only pass through all pipeline stages. A chunk is a run of consecutive layers on one stage.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class RankSamples:
         model: This rank's part of the model.
 
     Attributes:
+        divided: The layers that work on slices of a sample; None without sequence parallelism.
         input_shapes: Per-sample shape of this rank's inputs of each chunk.
         output_shapes: Per-sample shape of this rank's outputs of each chunk.
     """

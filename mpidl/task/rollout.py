@@ -1,4 +1,10 @@
-"""Autoregressive forecasting of fields, for weather models and time-dependent PDEs."""
+"""Autoregressive forecasting of fields, for weather models and time-dependent PDEs.
+
+A sample is a trajectory: several time steps (frames) of some fields on a grid. The model maps the
+last frames to the next one, and training can feed that prediction back for several steps. A field
+is a "variable" if the model predicts it, a "forcing" if the data give it at each step, and "static"
+if it has no time axis. All fields are arranged as (samples, time, *grid, channels).
+"""
 
 from __future__ import annotations
 

@@ -160,3 +160,11 @@ def test_a_run_needs_no_optional_package(
         "run",
         "run.toml",
     ]
+
+
+def test_a_read_only_environment_gets_another_remedy(hide: Any, monkeypatch: Any) -> None:
+    hide("onnx")
+    monkeypatch.setattr(sys, "prefix", "/a/shared/environment")
+    with pytest.raises(PlatformError) as raised:
+        load_extra("onnx", "exporting")
+    assert "read-only" in raised.value.remedy and pip_install("onnx") in raised.value.remedy

@@ -1,4 +1,9 @@
-"""Lets `sync.recipe` measure and lengthen the steps of `torch.optim.Adam` and `AdamW`."""
+"""Lets `sync.recipe` measure and lengthen the steps of `torch.optim.Adam` and `AdamW`.
+
+The noise in a gradient shortens Adam's step, and a rank that trains asynchronously has noisier
+gradients than the global batch. The recipe estimates the noise from Adam's moments, and raises the
+learning rate for one step to compensate. `mpidl.sync.step_length` has the formulas.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +50,7 @@ class TorchAdamSteps:
         originals = [{name: group[name] for name in ("lr", "weight_decay")} for group in groups]
         for group in groups:
             group["lr"] = group["lr"] * factor
+            # Decoupled weight decay is multiplied by the learning rate, and must stay as it is.
             if isinstance(self.adam, torch.optim.AdamW) or group.get("decoupled_weight_decay"):
                 group["weight_decay"] = group["weight_decay"] / factor
         try:

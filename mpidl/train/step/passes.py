@@ -52,7 +52,8 @@ class MicroBatchRunner:
     Args:
         model: The model. Its gradients are written to its flat buffer.
         graphs: Capture or record the passes if the backend and all layers support it.
-        through: A wrapper to call instead of the model. It disables graphs.
+        through: A wrapper to call instead of the model, such as one that unrolls it over several
+            time steps. It disables graphs.
 
     Attributes:
         obstacle: Why a CUDA graph cannot capture the passes, or "".
@@ -72,8 +73,9 @@ class MicroBatchRunner:
         elif not whole:
             self.obstacle = "the gradients are sharded, and the step needs the host"
         self.graphs = graphs and model.ops.captures and not self.obstacle
-        graphs &= self.through is model and not model.needs_collective and whole
-        self.records = graphs and model.ops.records and model.recordable and loss.recordable
+        # A replay on the CPU repeats only kernel calls, and so neither a wrapper nor a collective.
+        may_record = graphs and self.through is model and not model.needs_collective and whole
+        self.records = may_record and model.ops.records and model.recordable and loss.recordable
         self.cache = GraphCache(model)
         self._recorded: dict[tuple[object, ...], _Recorded] = {}
         self._last: weakref.ref[Array] | None = None  # inputs of the last unrecorded pass

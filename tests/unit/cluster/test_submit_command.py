@@ -9,6 +9,7 @@ import subprocess
 import threading
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -394,6 +395,17 @@ def test_a_doctor_whose_job_is_refused_leaves_nothing(
     assert "--account" in found["compute nodes"]["advice"]
     left = {path.name for path in folder.iterdir()} - {path.name for path in before}
     assert left == {"cluster.toml", "jobs"} and list((folder / "jobs").iterdir()) == []
+
+
+def test_a_user_of_shared_settings_can_write_private_ones(folder, monkeypatch, capsys) -> None:
+    command = ["doctor", "--cluster", "--json", "--nodes=0"]
+    with monkeypatch.context() as read_only:  # root may write anywhere
+        read_only.setattr("os.access", lambda path, mode: Path(path) != folder)
+        read_only.setattr("mpidl.cluster.profile.save_profile", Mock(side_effect=PermissionError))
+        assert main(command) and "unset MPIDL_CLUSTER" in capsys.readouterr().err
+    monkeypatch.delenv("MPIDL_CLUSTER")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(folder / "config"))
+    assert main(command) == 0 and (folder / "config/mpidl/cluster.toml").exists()
 
 
 def test_the_users_own_settings_stay(folder: Path) -> None:

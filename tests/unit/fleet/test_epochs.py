@@ -2,6 +2,7 @@
 
 from tests.support.thread_programs import repeat_on_threads
 
+# pytest collects the copies from this module. The keywords select the cases of the core.
 globals().update(
     repeat_on_threads(
         "test_fleet_epochs",

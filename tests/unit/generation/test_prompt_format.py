@@ -27,6 +27,15 @@ from tests.support.tiny_models import make_tokenizer
         (True, {"question": [], "completion": []}, True),
         (True, {"text": []}, False),
     ],
+    ids=[
+        "template tokens",
+        "plain tokens",
+        "template text",
+        "unknown",
+        "messages",
+        "prompt and completion",
+        "text",
+    ],
 )
 def test_a_batch_shows_whether_it_uses_the_template(is_shipped, batch, expected):
     pytest.importorskip("transformers")
@@ -44,6 +53,7 @@ def test_a_batch_shows_whether_it_uses_the_template(is_shipped, batch, expected)
         ("0.5.0", "net.py:Net", b"", False),
         ("0.5.0", CAUSAL_LM, b"", True),
     ],
+    ids=["before templates", "code with template", "code without template", "built-in model"],
 )
 def test_the_settings_decide_for_an_earlier_run(release, name, source, expected):
     model = SimpleNamespace(name=name, found=lambda: None)
@@ -62,6 +72,7 @@ def test_the_settings_decide_for_an_earlier_run(release, name, source, expected)
         ("a.csv", "prompt", False),
         ("a.jsonl", '{"prompt": ', False),
     ],
+    ids=["one line", "a comma", "tsv", "no JSON", "short row", "header only", "broken JSON"],
 )
 def test_records_with_a_mistake_are_not_read_as_lines(name, text, has_lines, tmp_path):
     (tmp_path / name).write_text(text)

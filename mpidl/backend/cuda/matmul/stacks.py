@@ -1,4 +1,8 @@
-"""Strided batched matmuls with cuBLASLt."""
+"""Strided batched matmuls with cuBLASLt.
+
+A stack is an array of shape (batch, rows, columns). The plan for each combination of shapes,
+strides and alignment is cached as a function that starts the matmul.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ class StackedProducts:
 
     def __call__(self, a: Any, b: Any, out: Any, *, accumulate: bool, subtract: bool) -> bool:
         """Run a batched matmul of at most `MAX_BATCH` matrices; return False if unsupported."""
+        # The low bits of the addresses determine the alignment that a plan may rely on.
         low = (a.data.ptr | b.data.ptr | out.data.ptr) & (FAST_ALIGNMENT - 1)
         key = LAYOUT(a), LAYOUT(b), LAYOUT(out), accumulate, subtract, low
         if key not in self._starts:

@@ -1,4 +1,8 @@
-"""Parses whole rows of text into Arrow columns: with pyarrow if regular, else cell by cell."""
+"""Parses whole rows of text into Arrow columns: with pyarrow if regular, else cell by cell.
+
+Text is regular if each quote opens a cell, closes it or is doubled. A line break then ends a row
+exactly if an even number of quotes precedes it, so NumPy can find the rows without parsing them.
+"""
 
 from __future__ import annotations
 

@@ -33,6 +33,17 @@ optim.lr = 1e-3
         ((0.1, 1.0), (0.1, 1e-3), False),
         ((0.1, 1.0), (0.2, 1.0), False),
     ],
+    ids=[
+        "rounding",
+        "other mean",
+        "other std",
+        "mean near zero",
+        "tiny scale",
+        "large mean",
+        "constant channel",
+        "small std",
+        "shifted",
+    ],
 )
 def test_the_tolerance_follows_each_channel(saved, new, is_same):
     fields = [FieldSpec("x", (2,), (5e12, mean), (1e12, std)) for mean, std in (saved, new)]
@@ -85,6 +96,16 @@ def test_the_run_keeps_its_normalization(setting, tmp_path, monkeypatch, capsys)
         ((2.0, 3.0), False),
         ((2.1, 3.0), True),
         ((2.0, 3.1), True),
+    ],
+    ids=[
+        "equal",
+        "rounding",
+        "means swapped",
+        "stds swapped",
+        "further channel",
+        "no channels",
+        "other mean",
+        "other std",
     ],
 )
 def test_fields_are_compared_by_channel_if_both_have_channels(now, has_changed):
