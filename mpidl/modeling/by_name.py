@@ -307,7 +307,8 @@ def _stack(columns: Sequence[ModelColumn], parts: Sequence[np.ndarray]) -> np.nd
             expected = ", ".join(map(str, ("n", *column.shape)))
             what = f"the column {column.name!r} must have the shape ({expected}), got {part.shape}"
             raise ShapeError(what, column=column.name, remedy="give n samples in each column")
-    stacked: np.ndarray = array_module(parts[0]).stack([p.reshape(shape) for p in parts], axis=-1)
+    xp = array_module(next(filter(is_device, parts), parts[0]))  # host columns go to the device
+    stacked: np.ndarray = xp.stack([xp.asarray(part).reshape(shape) for part in parts], axis=-1)
     return stacked
 
 

@@ -49,7 +49,7 @@ from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files, require_existing
 from mpidl.data.sources.variables import counts_360_day_months
 from mpidl.data.storage.hdf5 import has_writer, is_hdf5
-from mpidl.data.tables.importer import TableImporter, open_apart
+from mpidl.data.tables.importer import TableImporter, open_apart, open_paired
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 from mpidl.log import WarningText, logger
@@ -94,6 +94,7 @@ _FLAGS = (
     "by_position",
     "only_labels",
     "fixed_axes",
+    "label_files",
 )
 _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
@@ -205,7 +206,11 @@ def _open_inputs(
             format = "text"
             importer, given = _choose_importer(paths, format, options)
     is_table = not (format or options.get("text") or options.get("template"))
-    if several := _several_formats(paths, importer, given) if is_table else []:
+    files = [*paths, *roles.label_files]
+    several = _several_formats(files, importer, given) if is_table else []
+    if roles.label_files:
+        source = open_paired(several or [(importer, given)] * len(files), paths, roles, context)
+    elif several:
         source = open_apart(several, paths, roles, context)
     else:
         source = _open_or_merge(importer, paths, roles, given, context)
@@ -351,6 +356,17 @@ def open_tables(
         importer.table([path], roles, settings, None)
         for path, (importer, settings) in zip(paths, importers, strict=True)
     ]
+
+
+def are_tables(paths: Sequence[Path], format: str | None = None) -> bool:
+    """Return whether all paths are files that hold a table.
+
+    Raises:
+        DataError: A file is missing, or has an unknown format.
+    """
+    importers = (_choose_importer([path], format, {})[0] for path in paths)
+    is_table = all(issubclass(importer, TableImporter) for importer in importers)
+    return is_table and all(find_results(path) or path.is_file() for path in paths)
 
 
 def choose_importers(

@@ -20,6 +20,7 @@ from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.grids.pairing import have_same_rows, pair_rows
+from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import read_column
@@ -82,7 +83,7 @@ def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]], *, by_position
         column=lambda name, start, stop: owners[name].read_field(name, start, stop),
         plan=reduce(ReadingPlan.with_words, plans),
         values=lambda name: read_values(owners.get(name, sources[0]), name),
-        places=max(sources[: len(timed) or 1], key=_count_bytes).places,
+        places=_with_field_blocks(max(sources[: len(timed) or 1], key=_count_bytes), sources),
         requires_one_grid=all(source.requires_one_grid for source in sources),
     )
 
@@ -113,7 +114,8 @@ def pair_sources(
     names = {name: f"{name}_label" if name in features.fields else name for name in kept}
     known = {name: entry for name, entry in features.metadata.items() if name in features.fields}
     features = replace(features, metadata=known)
-    paired = replace(_renamed(labels[1], names), places=None)  # so that it is not paired again
+    renamed = _renamed(labels[1], names)
+    paired = replace(renamed, places=None)  # so that it is not paired again
     merged = merge_sources([(inputs[0], features), (labels[0], paired)], by_position=by_position)
     sizes = {**features.sizes, **{names[n]: s for n, s in labels[1].sizes.items() if n in names}}
     notes = (*features.notes, *(n for n in labels[1].notes if n not in features.notes))
@@ -124,9 +126,21 @@ def pair_sources(
         metadata=merged.metadata,
         plan=merged.plan,
         notes=notes,
+        places=_with_field_blocks(features, [renamed]),
         sizes=sizes,
         requires_one_grid=merged.requires_one_grid,
     )
+
+
+def _with_field_blocks(main: Source, parts: Sequence[Source]) -> SourcePlaces | None:
+    """Return the places of `main`, with the files of the fields that only other parts have."""
+    if main.places is None:
+        return None
+    blocks = dict(main.places.field_blocks)
+    for part in parts:
+        if part.places and part.places.blocks.starts[-1] == main.samples:
+            blocks |= dict.fromkeys(part.fields.keys() - main.fields.keys(), part.places.blocks)
+    return replace(main.places, field_blocks=blocks)
 
 
 def _renamed(source: Source, names: Mapping[str, str]) -> Source:

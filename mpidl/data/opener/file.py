@@ -62,9 +62,8 @@ def other_variables_error(
     """Return the error for a result whose variables differ from the result `reference`."""
     differences = {"lacks": set(expected) - set(names), "adds": set(names) - set(expected)}
     text = " and ".join(f"{verb} {list_names(sorted(n))}" for verb, n in differences.items() if n)
-    return DataError(
-        f"the result of {origin} {text}, compared with {reference}",
-        file=path,
-        option="--open",
-        remedy="give the same variables in every result, or omit this file",
-    )
+    remedy = "give the same variables in every result, or omit this file"
+    if all(differences.values()):
+        remedy += "; if some files have the labels of the others, give them to --label-files"
+    what = f"the result of {origin} {text}, compared with {reference}"
+    return DataError(what, file=path, option="--open", remedy=remedy)

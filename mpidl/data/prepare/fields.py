@@ -27,7 +27,7 @@ from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
 from mpidl.data.schema.moments import Moments, find_unmarked_range, statistics_of
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
-from mpidl.data.sources.questions import or_opener
+from mpidl.data.sources.questions import IMPUTE, or_opener
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.log import logger
@@ -331,7 +331,7 @@ def note_values(
             logger.info(f"{subject} is constant within {' and '.join(constant)}")
         _note_coarse(shown, field, statistics)
         if not of_table:
-            _note_mark(name, _find_extent(moments), tallies)
+            _note_mark(name, field, _find_extent(moments), tallies)
             _note_float_classes(name, field, _find_extent(moments))
 
 
@@ -441,15 +441,27 @@ def _describe_gaps(features: Sequence[str], counts: Any) -> str:
     return f"{list_names(gaps, 10)} {verb} {sum(gaps.values()):,} value(s)"
 
 
-def _note_mark(name: str, extent: tuple[float, float], tallies: Sequence[Tally]) -> None:
+def advise_on_gaps(field: Field) -> str:
+    """Return the remedy for missing values in a field, which depends on its role."""
+    if not has_statistics(field):
+        return "repair or remove that sample, or drop the field with --read NAME=drop"
+    effect = "the loss ignores missing labels" if field.role == "label" else "the mean is imputed"
+    return MessageText("add ", IMPUTE, f", so that {effect}; or repair or remove that sample")
+
+
+def _note_mark(
+    name: str, field: Field, extent: tuple[float, float], tallies: Sequence[Tally]
+) -> None:
     """Warn if a field's minimum or maximum looks like an undeclared sentinel, such as -999."""
     low = min(tally.extent[0] for tally in tallies)
     high = max(tally.extent[1] for tally in tallies)
     marks = [end for end in extent if are_marks(np.array([end])).all()]
     if mark := find_mark(marks, low, high):
+        option = write_option("--missing-value", name, f"{mark[0]:g}")
+        effect = "the loss ignores it" if field.role == "label" else "the mean is imputed"
         logger.info(
             f"{name!r} has {mark[0]:g}, where all others lie between {low:g} and {high:g}: if it "
-            f"means a missing value, add {write_option('--missing-value', name, f'{mark[0]:g}')}"
+            f"means a missing value, add {option} {IMPUTE}, so that {effect}"
         )
 
 

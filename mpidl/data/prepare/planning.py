@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.compat.differences import TRAJECTORY_WINDOWS
-from mpidl.data.formats import open_source
+from mpidl.data.formats import are_tables, open_source
 from mpidl.data.formats.merging import pair_sources
 from mpidl.data.prepare.dated import find_thinning, select_samples
 from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
@@ -46,7 +46,7 @@ from mpidl.data.sources.selection import find_filled, keeping_first, labeled_onl
 from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import find_grids
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.log import WarningText
 
 ALL_ROWS = (0, None)
@@ -154,9 +154,6 @@ class _Planner:
             self._windows = self._known._replace(ahead=ahead, stride=choice.stride)
         else:
             self._windows = Windows.from_options(choice.frames, choice.ahead, choice.stride)
-        if choice.label_files and not (choice.labels and choice.features):
-            what = "--label-files needs the names of the arrays"
-            raise ConfigError(what, option="--label-files", remedy="add --feature and --label")
         if not choice.label_files:
             require_forecast({*choice.labels} & {*choice.features}, self._windows, self.where)
         if self._windows is None:
@@ -176,7 +173,7 @@ class _Planner:
         if self._open_code is not None:
             source = self._open_code(given)
         elif self._choice.label_files:
-            source = narrowed(self._open_pairs(given))
+            source = narrowed(self._open_with_labels(given))
         elif earlier is not None:
             source = open_as_planned(self._paths, given, self._specified, has_labels=True)
         else:
@@ -206,6 +203,28 @@ class _Planner:
             return []
         options = shlex.join(word for name in files.features for word in ("--feature", name))
         return [f"the dataset of --like lacks {', '.join(added)}; {options} leaves them out"]
+
+    def _open_with_labels(self, given: dict[str, Any]) -> Source:
+        """Pair the named fields of any files, or else all columns of tables. Collective."""
+        choice = self._choice
+        context = given["context"]
+        failure: MpidlError = ConfigError(
+            "--label-files needs the names of the arrays",
+            option="--label-files",
+            remedy="add --feature and --label",
+        )
+        if choice.labels and choice.features:
+            try:
+                return self._open_pairs(given)
+            except DataError as error:  # an option may name a column that only one table has
+                if context is not None and context.size > 1 and not error.agreed:
+                    raise
+                failure = error
+        with together(context, "pairing the files"):
+            files = [*self._paths, *choice.label_files]
+            if given.get("in_place") or not are_tables(files, given.get("format")):
+                raise failure
+        return open_source(self._paths, **given, label_files=tuple(choice.label_files))
 
     def _open_pairs(self, given: dict[str, Any]) -> Source:
         """Open the features and the labels from their own files. Collective."""

@@ -20,7 +20,7 @@ from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, Kind, ReadingPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.questions import suggest_option
-from mpidl.data.sources.source import MISSING, Source
+from mpidl.data.sources.source import MISSING, Source, locate_sample
 from mpidl.data.storage.described.slices import are_one_hot, to_class_name
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
@@ -30,6 +30,7 @@ SIGNS = ("-1", "1")  # names of two classes
 _CLASSES = ArrayPlan(kind="class")
 _PIECE = 1 << 16  # samples at a time
 _Change = Callable[[NDArray[Any], int], NDArray[Any]]  # takes labels and the first one's index
+_NoClass = Callable[[int, str, str], DataError]  # takes a sample's index, the problem and advice
 
 
 def plain_labels(
@@ -59,8 +60,9 @@ def plain_labels(
             specified.array(name).kind or specified.labels,
             np.dtype(field.dtype).kind == "f",
         )
+        error = partial(_no_class, source, name, where)
         if kind != "number" and _has_signs(source, name):
-            changes[name], known[name] = partial(_from_signs, name, where), {"class_names": SIGNS}
+            changes[name], known[name] = partial(_from_signs, error), {"class_names": SIGNS}
             codings[name] = {"coding": "names"}
         elif in_place and kind != "class":
             if len(field.shape) == 1 and _is_one_hot(source, name, kind, trained=trained):
@@ -73,7 +75,7 @@ def plain_labels(
             changes[name] = lambda labels, start: labels[..., 0]
             codings[name] = {"coding": "column"}
         elif _is_one_hot(source, name, kind, trained=trained):
-            changes[name], plans[name] = partial(_from_one_hot, name, where), _CLASSES
+            changes[name], plans[name] = partial(_from_one_hot, error), _CLASSES
             codings[name] = {"coding": "one-hot"}
             if kind is None:
                 notes.append(
@@ -81,7 +83,7 @@ def plain_labels(
                     f"{write_option('--read', name, 'number')} keeps the numbers)"
                 )
         elif kind == "class" and real and math.prod(field.shape) == 1:
-            changes[name], plans[name] = partial(_from_floats, name, where), _CLASSES
+            changes[name], plans[name] = partial(_from_floats, error), _CLASSES
     plans |= {name: _with_axes(source, name, plans.get(name, ArrayPlan())) for name in changes}
     source = replace(source.with_slices(codings), notes=(*source.notes, *notes))
     return _with_changes(source, changes, plans).with_metadata(known)
@@ -205,40 +207,43 @@ def _has_signs(source: Source, name: str) -> bool:
     return bool((labels == -1).any() and (np.abs(labels) == 1).all())
 
 
-def _from_signs(name: str, where: str, labels: NDArray[Any], start: int) -> NDArray[Any]:
+def _from_signs(error: _NoClass, labels: NDArray[Any], start: int) -> NDArray[Any]:
     """Convert the labels -1 and 1 to the class indices 0 and 1."""
     labels = labels.reshape(len(labels))
     if not (np.abs(labels) == 1).all():
         row = int((np.abs(labels) != 1).argmax())
-        what = f"sample {start + row} has {name!r} = {labels[row]}, but other samples have -1 or 1"
-        raise _no_class(name, where, what, "number the classes from 0; for a continuous target,")
+        what = f"is {labels[row]}, but other samples have -1 or 1"
+        raise error(start + row, what, "number the classes from 0; for a continuous target,")
     return np.asarray((labels + 1) // 2, np.int64)
 
 
-def _from_one_hot(name: str, where: str, labels: NDArray[Any], start: int) -> NDArray[Any]:
+def _from_one_hot(error: _NoClass, labels: NDArray[Any], start: int) -> NDArray[Any]:
     """Convert one-hot labels to class indices."""
     fitting = are_one_hot(labels)
     if not fitting.all():
         row = start + int(np.argmin(fitting.reshape(len(labels), -1).all(axis=1)))
-        what = f"{name!r} is read as one-hot, but sample {row} does not have exactly one class"
-        raise _no_class(name, where, what, "for multi-label or soft targets,")
+        what = "is read as one-hot, but does not have exactly one class"
+        raise error(row, what, "for multi-label or soft targets,")
     return np.asarray(labels.argmax(axis=-1), np.int64)
 
 
-def _from_floats(name: str, where: str, labels: NDArray[Any], start: int) -> NDArray[Any]:
+def _from_floats(error: _NoClass, labels: NDArray[Any], start: int) -> NDArray[Any]:
     """Convert floating-point labels with integer values to class indices."""
     whole = np.rint(labels)
     if not (whole == labels).all():
         row = int((whole != labels).argmax())
         value = labels.reshape(-1)[row]
-        what = f"sample {start + row} has {name!r} = {value}, which is not a class"
-        raise _no_class(name, where, what, "number the classes from 0, or")
+        what = f"is {value}, which is not a class"
+        raise error(start + row, what, "number the classes from 0, or")
     return np.asarray(whole, np.int64)
 
 
-def _no_class(name: str, where: str, what: str, advice: str) -> DataError:
+def _no_class(
+    source: Source, name: str, where: str, index: int, what: str, advice: str
+) -> DataError:
+    file, sample = locate_sample(source, index, name)
     remedy = f"{advice} add {write_option('--read', name, 'number')}"
-    return DataError(what, file=where, column=name, remedy=remedy)
+    return DataError(f"{name!r} of {sample} {what}", file=file or where, column=name, remedy=remedy)
 
 
 def number_words(source: Source, where: str, *, unlabeled: bool = False) -> Source:
@@ -312,10 +317,10 @@ def _all_words(source: Source, label: str, where: str, *, unlabeled: bool) -> ND
         for text in source.read_field(label, start, stop).tolist():
             word = to_class_name(text)
             if not (word or unlabeled):
+                file, sample = locate_sample(source, len(words), label)
                 raise DataError(
-                    f"sample {len(words)} has {text!r} as its label {label!r}, which is not a "
-                    "valid class",
-                    file=where,
+                    f"{sample} has {text!r} as its label {label!r}, which is not a valid class",
+                    file=file or where,
                     column=label,
                     remedy="give it a class, or add " + suggest_option("--skip-unlabeled"),
                 )

@@ -25,8 +25,8 @@ from mpidl.data.sources.layout.file_order import find_misplaced
 from mpidl.data.sources.layout.named_steps import NAME_CLOCK, read_name_times, warn_of_name_order
 from mpidl.data.sources.layout.places import TRAJECTORY
 from mpidl.data.sources.layout.skipped_steps import find_skips
-from mpidl.data.sources.questions import suggest_option
-from mpidl.data.sources.source import Source, read_keys
+from mpidl.data.sources.questions import suggest_opener, suggest_option
+from mpidl.data.sources.source import Source, locate_sample, read_keys
 from mpidl.errors import DataError, nearest
 from mpidl.log import WarningText
 
@@ -212,10 +212,10 @@ def _read_checked(source: Source, name: str, where: str) -> NDArray[Any]:
     values = _require(source, name, where)
     times = values.astype(np.int64 if values.dtype.kind in "iu" else np.float64)
     if not np.isfinite(times).all():
-        row = int(np.argmin(np.isfinite(times)))
+        file, sample = locate_sample(source, int(np.argmin(np.isfinite(times))), name)
         raise DataError(
-            f"sample {row} has no value in {name!r}, which orders the series",
-            file=where,
+            f"{sample} has no value in {name!r}, which orders the series",
+            file=file or where,
             column=name,
             remedy="fill it in, remove the row, or ignore the column: "
             f"{write_option('--read', name, 'drop')}",
@@ -323,6 +323,7 @@ def _sort_steps(source: Source, where: str) -> Steps:
                 f"({_read_options(by, 'series')} confirms this, "
                 f"{_read_options(clock, 'drop')} keeps the row order)"
             )
+            notes += _warn_of_copies(source, clock, times, by)
     groups = np.zeros(len(times), np.int64) if marks is None else marks
     rows = np.lexsort((times, groups))
     times, groups = times[rows], groups[rows]
@@ -335,8 +336,8 @@ def _sort_steps(source: Source, where: str) -> Steps:
         notes += _note_file_order(source, rows, groups)
     if len(breaks):
         notes.append(
-            f"{len(breaks):,} gap(s) in {named}, beyond {GAP:g} times the usual step: no sample "
-            "spans a gap of that length"
+            f"{len(breaks):,} long gap(s) in {named}, of over {GAP:g} times the usual step, "
+            "divide the series: windows end there"
         )
     ends = np.flatnonzero(np.diff(groups)) + 1
     stops = np.unique(np.concatenate([ends, breaks, [len(times)]])).astype(np.int64)
@@ -513,6 +514,33 @@ def _are_copies(source: Source, first: int, second: int) -> bool:
     return all(rows[0][name].tobytes() == rows[1][name].tobytes() for name in names)
 
 
+def _repeat_values(source: Source, rows: Indices, same: NDArray[np.bool_]) -> bool:
+    """Return whether the ordered `rows` equal their successors where `same` holds, in a sample."""
+    places = np.flatnonzero(same)[:: 1 + same.sum() // COMPARED_PAIRS]
+    return all(_are_copies(source, *rows[n : n + 2].tolist()) for n in places)
+
+
+def _advise_on_copies(source: Source, keys: Sequence[str]) -> str:
+    """Return the remedy for repeated times. The rows may differ in columns that are not used."""
+    subset = [*keys] if (source.plan or OPEN).columns else keys[-1]
+    return suggest_opener(f"call drop_duplicates({subset!r})", "repeated-times")
+
+
+def _warn_of_copies(
+    source: Source, clock: Sequence[str], times: NDArray[Any], by: Sequence[str]
+) -> list[str]:
+    """Return a warning if the inferred series identifier only separates duplicate rows."""
+    rows = np.argsort(times, kind="stable")
+    same = np.diff(times[rows]) == 0
+    if FILE in by or not (same.any() and _repeat_values(source, rows, same)):
+        return []
+    text = (
+        f"rows with the same {_quote_names(clock)} have the same features and labels, so they may "
+        f"be copies instead of series\n  what to do: {_advise_on_copies(source, clock)}"
+    )
+    return [WarningText(text)]
+
+
 def _check_unique_times(
     source: Source,
     clock: Sequence[str],
@@ -525,21 +553,25 @@ def _check_unique_times(
     same = (np.diff(times) == 0) & (np.diff(groups) == 0)
     if same.any():
         place = int(same.argmax())
-        first, other = sorted(rows[place : place + 2].tolist())
-        places = np.flatnonzero(same)[:: 1 + same.sum() // COMPARED_PAIRS]
-        if all(_are_copies(source, *rows[n : n + 2].tolist()) for n in places):
+        pair = sorted(rows[place : place + 2].tolist())
+        (file, first), (other_file, other) = (locate_sample(source, row) for row in pair)
+        samples = f"{first} and {other}" + (f" of {other_file}" if other_file != file else "")
+        if _repeat_values(source, rows, same):
+            remedy = _advise_on_copies(source, [*(name for name in by if name != FILE), *clock])
+            if other_file != file:
+                remedy = "remove the copies from one of the files"
             raise DataError(
-                f"samples {first:,} and {other:,} have the same {_quote_names(clock)} and the same "
-                f"values ({same.sum():,} repeated times): the data have duplicate rows",
-                file=where,
+                f"{samples} have the same {_quote_names(clock)}, features and labels "
+                f"({same.sum():,} repeated times): the data have duplicate rows",
+                file=file or where,
                 column=clock[0],
-                remedy="remove the copies; for a text table: awk '!seen[$0]++' FILE > NEW_FILE",
+                remedy=remedy,
             )
-        within = f" of one {_quote_names(by)}" if by else ""
+        within = f" within one {_quote_names(by)}" if by else ""
         raise DataError(
-            f"samples {first:,} and {other:,}{within} have the same {_quote_names(clock)} "
+            f"{samples} have the same {_quote_names(clock)}{within} "
             f"({same.sum():,} such pairs): these may be several series",
-            file=where,
+            file=file or where,
             column=clock[0],
             remedy="name the column that identifies a series, as in --read station=series; or take "
             "rows in the order of the file: " + suggest_option(_read_options(clock, "drop")),

@@ -26,7 +26,7 @@ from mpidl.data.sources.layout.skipped_steps import find_short_steps, usual_inte
 from mpidl.data.sources.layout.trajectories import as_time_steps
 from mpidl.data.sources.selection import reordered, subset, without_fields
 from mpidl.data.sources.series_order import Steps, order_steps
-from mpidl.data.sources.source import Roles, Source, WindowedSeries
+from mpidl.data.sources.source import Roles, Source, WindowedSeries, locate_sample
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
@@ -189,7 +189,10 @@ def require_forecast(both: Collection[str], windows: Windows | None, where: str)
     """Reject names that are `both` features and labels, unless the labels are in the future."""
     if both and not (windows and windows.ahead):
         what = f"{min(both)!r} is both a feature and a label"
-        remedy = "give it only one role; for a forecast from its past, add --frames and --ahead"
+        remedy = (
+            "give it only one role; for a forecast from its past, add --frames and --ahead; for an "
+            "autoencoder, give the same files to --label-files"
+        )
         raise DataError(what, file=where, column=min(both), remedy=remedy)
 
 
@@ -345,7 +348,7 @@ def _apply_skips(
     if is_broken.any():
         notes.append(
             WarningText(
-                f"{count} span a gap of missing time steps, so their steps and labels are "
+                f"{count} span a short gap of missing time steps, so their steps and labels are "
                 "further apart than the others'; --skip-gaps of mpidl index and shard drops them"
             )
         )
@@ -402,14 +405,11 @@ def _find_first_steps(
     starts = stops - lengths
 
     def locate(run: int) -> str:
-        if source.places is None or not lengths[run]:
-            return where
-        return (
-            source.places.blocks.name(
-                starts[run] if steps.rows is None else steps.rows[starts[run]]
-            )
-            or where
-        )
+        if not lengths[run]:
+            return f"in {where}"
+        row = starts[run] if steps.rows is None else steps.rows[starts[run]]
+        file, sample = locate_sample(source, int(row))
+        return f"from {sample} of {file or where}"
 
     if lengths.max() < span:
         which = f"the longest series without gaps ({locate(int(lengths.argmax()))})"
@@ -422,8 +422,8 @@ def _find_first_steps(
         )
     short = np.flatnonzero((lengths > 0) & (whole < span)).tolist()
     notes = [
-        f"skipped {len(short):,} series shorter than the {span:,} steps of a sample; the first is "
-        f"{locate(run)}, with {lengths[run]:,}"
+        f"skipped {len(short):,} series or parts between gaps, which are shorter than the {span:,} "
+        f"steps of a sample; the first has {lengths[run]:,}, {locate(run)}"
         for run in short[:1]
     ]
     counts = np.maximum((lengths - span) // stride + 1, 0)

@@ -161,6 +161,7 @@ class Roles:
         by_position: Join files as they are stored, whatever their coordinates and names.
         fixed_axes: The names or meanings of the axes along which files are not aligned.
         only_labels: Whether the features come from other files.
+        label_files: The tables whose rows hold the labels of the input tables.
         split_by: The column that decides the split, on which the caller adds its own note.
     """
 
@@ -182,6 +183,7 @@ class Roles:
     only_labels: bool = False
     fixed_axes: tuple[str, ...] = ()
     split_by: str = ""
+    label_files: tuple[Path, ...] = ()
 
     @property
     def label(self) -> str | None:
@@ -640,6 +642,30 @@ def equal_lengths(shapes: Mapping[str, tuple[int, ...]], where: str) -> int:
 def name_files(paths: Sequence[Path] | Sequence[str]) -> str:
     """Return the first few paths and the number of the others, for a message."""
     return list_names(map(str, paths), SHOWN_FILES)
+
+
+def locate_sample(source: Source, index: int, field: str = "") -> tuple[str, str]:
+    """Return the file of a sample, or "" if it has none, and its place there, for an error.
+
+    Args:
+        field: Selects the file if several files hold different fields of the sample.
+    """
+    number = source.number(index)
+    places = source.places
+    if places is None or number >= places.blocks.starts[-1]:
+        return "", f"sample {number}"
+    numbers = np.array([number])
+    blocks = places.blocks
+    step = f"step {blocks.locate(numbers).steps[0]} of " if blocks.steps else ""
+    if field in places.field_blocks:
+        blocks, numbers = places.field_blocks[field], places.rows_of(numbers)
+    (block,), (row,), _ = blocks.locate(numbers)
+    text = step + (f"sample {row}" if places.has_rows else "the sample")
+    if blocks.groups:
+        text += f" in {blocks.group(block)!r}"
+    if source.cut is not None:
+        text = f"the window that ends at {text}"
+    return blocks.file(block), text
 
 
 def rank_range(count: int, context: Context | None) -> range:

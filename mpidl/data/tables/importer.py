@@ -82,6 +82,30 @@ def open_apart(
     return _read(file, paths, roles, context)
 
 
+def open_paired(
+    importers: Sequence[tuple[type[TableImporter], Any]],
+    paths: Sequence[Path],
+    roles: Roles,
+    context: Context | None = None,
+) -> Source:
+    """Join tables with `roles.label_files` row by row. Collective if `context` is given.
+
+    Args:
+        importers: The importer and its options for each of `paths`, and then each label file.
+    """
+    from mpidl.data.tables.paired import PairedTable
+
+    with together(context, "pairing the tables"):
+        parts = [
+            (path, importer.table([path], roles, options, None))
+            for path, (importer, options) in zip(
+                [*paths, *roles.label_files], importers, strict=True
+            )
+        ]
+        file = PairedTable(parts[: len(paths)], parts[len(paths) :], roles)
+    return _read(file, [*paths, *roles.label_files], file.roles, context)
+
+
 def _read(file: TableFile, paths: Sequence[Path], roles: Roles, context: Context | None) -> Source:
     """Return the samples of a table, subsampling a large one if `roles.few` allows it."""
     from mpidl.data.tables.read import read_table

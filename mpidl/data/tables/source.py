@@ -99,6 +99,8 @@ def check_same_columns(*files: tuple[Path, Sequence[str]]) -> None:
     for (path, names), (other, others) in (files, files[::-1]):
         for name in sorted(set(names) - set(others))[:1]:
             remedy = "give files with the same columns together, or shard each file separately"
+            if set(others) - set(names):
+                remedy += "; if one has the labels of the other's rows, give it to --label-files"
             what = f"lacks the column {name!r}, which {path.name} has"
             raise DataError(what, file=other, column=name, remedy=remedy)
 

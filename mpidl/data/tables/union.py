@@ -5,7 +5,8 @@ Each file is parsed separately, and the columns are then concatenated in memory.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import shlex
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,16 +16,24 @@ import pyarrow.compute as compute
 
 from mpidl.data.schema.column_units import describe_other_units
 from mpidl.data.schema.plan_options import write_option
-from mpidl.data.sources.source import Roles
+from mpidl.data.sources.source import LABEL_NAMES, SHOWN_FILES, Roles
 from mpidl.data.tables.arrays import to_arrow
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.data.tables.columns.encoding import Encoder, spell
-from mpidl.data.tables.columns.kinds import Column, decide, find_marks, is_id, plan_numbers
+from mpidl.data.tables.columns.kinds import (
+    Column,
+    decide,
+    find_marks,
+    is_id,
+    is_row_index,
+    plan_numbers,
+)
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.scan import WantedColumn, read_whole, scan_columns
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.stored import HeldTable, is_array
 from mpidl.errors import DataError
+from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
 
 _AS_TEXT = ("word", "class", "id", "text")
@@ -36,13 +45,19 @@ class UnitedTable(HeldTable):
     Args:
         parts: Each file with its table; the first file determines the column names.
         empty: Columns that may be absent from all files; they are filled with nulls.
+        is_quiet: Omit the note that the files are parsed separately.
 
     Raises:
         DataError: A file lacks a column, or has a cell that does not fit its column.
     """
 
     def __init__(
-        self, parts: Sequence[tuple[Path, TableFile]], roles: Roles, empty: Sequence[str] = ()
+        self,
+        parts: Sequence[tuple[Path, TableFile]],
+        roles: Roles,
+        empty: Sequence[str] = (),
+        *,
+        is_quiet: bool = False,
     ) -> None:
         self.paths, self._files = zip(*parts, strict=True)
         self.lines = next((file.lines for file in self._files if file.lines), None)
@@ -61,15 +76,16 @@ class UnitedTable(HeldTable):
             self.paths = self.paths[:1]
             notes.append(f"the files hold different columns of the same rows, as {key!r} shows")
         self.names = tuple(dict.fromkeys([name for table in tables for name in table] + [*empty]))
+        notes += _check_whole_samples(dict(zip(self.paths, tables, strict=True)), roles)
         for name in self.names:
             lacking = [p for p, table in zip(self.paths, tables, strict=True) if name not in table]
             if lacking and roles.plan.column(name).kind != "drop":
                 notes.append(self._note_absent(name, lacking, roles))
         self.lengths = [len(next(iter(table.values()))) for table in tables]
-        columns = {n: _join([table.get(n) for table in tables], self.lengths) for n in self.names}
-        self._table = arrow.table(columns)
+        self.columns = {n: _join([t.get(n) for t in tables], self.lengths) for n in self.names}
+        self._table = arrow.table(self.columns)
         self.schema, self.total = self._table.schema, sum(self.lengths)
-        if len(tables) > 1:
+        if len(tables) > 1 and not is_quiet:
             notes.append(f"{len(parts)} files differ in format or columns: each is read on its own")
         self.notes = tuple(dict.fromkeys(notes))
 
@@ -94,6 +110,61 @@ class UnitedTable(HeldTable):
         is_merged = len(self.paths) < len(self._files)
         place: str = self._files[file].place(row)
         return place if is_merged else f"{place} of {self.paths[file].name}"
+
+
+def _check_whole_samples(tables: Mapping[Path, Collection[str]], roles: Roles) -> list[str]:
+    """Reject files whose rows would lack all features or all labels, or warn if gaps are allowed.
+
+    Args:
+        tables: The column names of each file.
+    """
+    named = {name.strip().casefold() for name in (*roles.labels, *roles.plan.label_columns)}
+    labels: dict[Path, set[str]] = {}
+    features: dict[Path, set[str]] = {}
+    for path, names in tables.items():
+        labels[path] = {name for name in names if name.casefold() in (named or LABEL_NAMES)}
+        features[path] = {name for name in names if _may_be_feature(name, roles)} - labels[path]
+    unlabeled = [path for path in tables if not labels[path]]
+    main = max(unlabeled or tables, key=lambda path: len(features[path]))
+    # Labeled files with other features are whole samples, whose columns may only be misnamed.
+    expected = features[main] if unlabeled else set[str]().union(*features.values())
+    apart = [path for path in tables if expected and expected.isdisjoint(features[path])]
+    if apart:
+        path = apart[0]
+        what = f"has none of the features of {main.name}, such as {min(features[main])!r}"
+        remedy = "omit this file, or rename its columns"
+        if unlabeled:
+            inputs = [path for path in tables if path not in apart]
+            remedy = f"{_advise_pairing(inputs, apart)}; otherwise {remedy}"
+    elif 0 < len(unlabeled) < len(tables) and (roles.labels or not roles.known):
+        path = main
+        labeled = next(path for path in tables if labels[path])
+        what = f"lacks the label {min(labels[labeled])!r}, which {labeled.name} has"
+        remedy = "omit this file, or rename its label column"
+        if features[main] - features[labeled]:  # they share only some columns, such as a key
+            others = [path for path in tables if labels[path]]
+            remedy = f"{_advise_pairing(unlabeled, others)}; otherwise {remedy}"
+    else:
+        return []
+    if roles.missing:
+        return [] if roles.unlabeled and not apart else [WarningText(f"{path} {what}; {remedy}")]
+    column = min(features[main] if apart else labels[labeled])
+    raise DataError(what, file=path, column=column, remedy=remedy)
+
+
+def _may_be_feature(name: str, roles: Roles) -> bool:
+    if roles.features:
+        return name.casefold() in (feature.strip().casefold() for feature in roles.features)
+    plan = roles.plan.column(name)
+    return not (is_row_index(name) or is_id(name, plan) or plan.kind == "drop")
+
+
+def _advise_pairing(inputs: Sequence[Path], labels: Sequence[Path]) -> str:
+    words = [*inputs, *(word for path in labels for word in ("--label-files", path))]
+    files = shlex.join(map(str, words))
+    if max(len(inputs), len(labels)) > SHOWN_FILES:
+        files = 'FILES --label-files "PATTERN"'
+    return f"to pair the rows, use mpidl shard {files} with your other options"
 
 
 def _shared_key(tables: Sequence[Mapping[str, Any]]) -> str:

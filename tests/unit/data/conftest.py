@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
+from tests.support.commands import mpidl as mpidl
 
 
 @pytest.fixture
@@ -33,3 +35,17 @@ def make_dataset(tmp_path: Path, context: Any) -> Any:
         return folder, arrays
 
     return make
+
+
+@pytest.fixture
+def shell(mpidl, tmp_path, monkeypatch):
+    """Return a function that runs a command in an empty folder, and returns its messages."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+
+    def run(line, fails=False):
+        status, _, messages = mpidl(*shlex.split(line))
+        assert bool(status) == fails, messages
+        return " ".join(messages.split())
+
+    return run

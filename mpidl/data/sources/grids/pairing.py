@@ -126,23 +126,33 @@ def _order_like(source: Source, partner: Source) -> Source:
 
 
 def _pair_by_name(source: Source, blocks: SampleBlocks, partners: Sequence[str]) -> Source:
-    paths = blocks.paths
+    ranks, notes = match_file_names(blocks.paths, partners)
+    if ranks is not None:
+        order = np.argsort(blocks.per_sample(ranks[blocks.files.values]), kind="stable")
+        source = _with_rows(source, order)
+    return source.with_notes(notes)
+
+
+def match_file_names(
+    paths: Sequence[str], partners: Sequence[str]
+) -> tuple[Indices | None, list[str]]:
+    """Return the index of each path's partner, or None to keep the order, and notes on that."""
     if len(paths) != len(partners) or len(paths) < 2:
-        return source
+        return None, []
     ours, titles = _find_varying_parts(paths)
     theirs, wanted = _find_varying_parts(partners)
     if titles and sorted(set(titles)) == sorted(titles) == sorted(wanted):
         # x_run1_seed2.h5 matches y_seed2_run1.h5
         ours = [tuple(key[titles.index(title)] for title in wanted) for key in ours]
     if ours == theirs:
-        return source.with_notes([_describe_pairs(partners, paths)])
+        return None, [_describe_pairs(partners, paths)]
     first = next(number for number, key in enumerate(ours) if key != theirs[number])
     mismatch = f"{partners[first]} and {paths[first]}"
     # An order that no pattern gives may be intended, as for labels that lag by a month.
     is_chosen = not (_is_sorted(paths) and _is_sorted(partners))
     if is_chosen or sorted(ours) != sorted(theirs) or len(set(ours)) < len(ours):
         text = f"the names of {mismatch} do not match; {_describe_pairs(partners, paths)}"
-        return source.with_notes([WarningText(text)])
+        return None, [WarningText(text)]
     places = {key: number for number, key in enumerate(theirs)}
     ranks = np.array([places[key] for key in ours])
     pairs = _describe_pairs(partners, [paths[number] for number in np.argsort(ranks)])
@@ -150,8 +160,7 @@ def _pair_by_name(source: Source, blocks: SampleBlocks, partners: Sequence[str])
         f"the given order would pair {mismatch}, so the names decide: {pairs}; --by-position "
         "keeps the given order"
     )
-    order = np.argsort(blocks.per_sample(ranks[blocks.files.values]), kind="stable")
-    return _with_rows(source, order).with_notes([WarningText(text)])
+    return ranks, [WarningText(text)]
 
 
 def _is_sorted(paths: Sequence[str]) -> bool:

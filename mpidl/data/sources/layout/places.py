@@ -86,6 +86,7 @@ class SourcePlaces:
         find_infinity: Returns the error for a field's first infinite cell in a table, or None.
         coordinates: The attributes of each coordinate with one value per row, by name.
         moving: The coordinates with several values per row. Datasets do not store them.
+        field_blocks: The blocks of the fields that come from other files than `blocks`.
     """
 
     blocks: SampleBlocks
@@ -101,6 +102,7 @@ class SourcePlaces:
     find_infinity: Callable[[str], DataError | None] | None = None
     coordinates: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     moving: tuple[MovingCoordinate, ...] = ()
+    field_blocks: Mapping[str, SampleBlocks] = field(default_factory=dict)
 
     def codes(self, name: str, numbers: Indices) -> Indices:
         """Return an integer for the file, group, row or trajectory of some source numbers."""

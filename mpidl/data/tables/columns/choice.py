@@ -65,8 +65,8 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
     learned = _learned(names, roles, where)
     if not learned:
         _check_names(names, roles, where)
-    labels = tuple(_find(names, name, "--label", where) for name in roles.labels)
-    features = tuple(_find(names, name, "--feature", where) for name in roles.features)
+    labels = tuple(find_column(names, name, "--label", where) for name in roles.labels)
+    features = tuple(find_column(names, name, "--feature", where) for name in roles.features)
     labels = labels or _of_role(names, plan.columns, "label")
     features = features or tuple(learned) or _of_role(names, plan.columns, "feature")
     specified = dict(plan.columns)
@@ -175,7 +175,8 @@ def _list(names: Sequence[str]) -> str:
     return ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
 
 
-def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
+def find_column(names: Sequence[str], wanted: str, option: str, where: str) -> str:
+    """Return the column that the value `wanted` of an option names, or raise a `DataError`."""
     if wanted.strip() in names:
         return wanted.strip()
     matching = [name for name in names if name.casefold() == wanted.strip().casefold()]

@@ -145,7 +145,7 @@ def decide(column: Column) -> ColumnPlan:
         return column.plan("drop", "it has no values")
     if column.is_label:
         return _label(column)
-    if specified is None and not column.named and _NUMBERED.fullmatch(column.name):
+    if specified is None and not column.named and is_row_index(column.name):
         return column.plan("drop", "it is a row index")
     if specified is None and not column.named and _ID.fullmatch(column.name):
         return column.plan("id", "its name denotes an id")
@@ -167,6 +167,11 @@ def decide(column: Column) -> ColumnPlan:
 def is_id(name: str, specified: ColumnPlan) -> bool:
     """Return whether a column identifies samples, by its plan or its name."""
     return specified.kind == "id" or (specified.kind is None and _ID.fullmatch(name) is not None)
+
+
+def is_row_index(name: str) -> bool:
+    """Return whether a column has the name under which pandas writes an unnamed index."""
+    return _NUMBERED.fullmatch(name) is not None
 
 
 def gaps_of(profile: Profile, plan: ColumnPlan) -> int:

@@ -116,7 +116,8 @@ class Planner(NamedTuple):
                 self._check_feature(name, plans[name])
         if errors:
             raise self._find_line_of_names(errors) or combine_errors(errors[:MAX_ONE_HOT])
-        if not features and not (labels and self.roles.plan.series):  # past labels are features
+        # In a series, past labels are features.
+        if not features and not (labels and (self.roles.plan.series or self.roles.only_labels)):
             raise DataError(
                 "has no other column that can be a feature" if labels else "has no features",
                 file=self.where,
@@ -334,7 +335,10 @@ class Planner(NamedTuple):
             word = _feature_word(profile)
             more = f"; to train on it, add --read NAME={word}" if word else ""
             more += " and --missing mean" if more and profile.missing else ""
-            return f"ignored, as {plan.why}{more}"
+            note = f"ignored, as {plan.why}{more}"
+            if plan.kind == "id" and profile.plain == profile.cells and not profile.whole:
+                return WarningText(f"has fractions like a measurement, but is {note}")
+            return note
         if plan.kind == "word" and plan.role == "feature" and not plan.words:
             return WarningText(
                 "read as numbers, not as categories, because the file stores numbers. For one-hot "
@@ -392,7 +396,7 @@ def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) 
     if mark and plan.kind == "number" and not plan.missing and not told:
         return (
             f"{mark[0]:g} is far from all other numbers; if it means a missing value, add "
-            f"--missing-value NAME={mark[0]:g}"
+            f"--missing-value NAME={mark[0]:g} --missing mean"
         )
     return ""
 

@@ -99,7 +99,7 @@ def test_tables_with_the_same_key_are_merged(tmp_path):
     samples = open_source(paths).read(0, 2)
     assert samples["features"].tolist() == [[0.5], [1.5]] and samples["label"].tolist() == [1, 0]
     paths[1].write_text("id,y\n9,a\n7,b\n")
-    with raises(DataError, match="lacks.*column"):
+    with raises(DataError, match="--label-files"):
         open_source(paths)
 
 

@@ -271,6 +271,12 @@ def write_dates():
     return "a.csv", {"features": np.c_[np.sin(angle), np.cos(angle)], "label": days + 0.5}
 
 
+def write_repeated_times():
+    rows = (f"{time},{time}.5,report {n}\n" for n, time in enumerate([0, 1, 1, 2, 3, 3, 4]))
+    Path("a.csv").write_text("time,volume,id\n" + "".join(rows))
+    return "a.csv", {"label": np.arange(2, 5) + 0.5}
+
+
 def write_masks():
     from PIL import Image
 
@@ -301,6 +307,7 @@ LAYOUTS = {
     "Several future steps": write_horizons,
     "A range of label columns": write_spectra,
     "Dates": write_dates,
+    "Repeated times": write_repeated_times,
     "Masks in color": write_masks,
 }
 

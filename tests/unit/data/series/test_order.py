@@ -120,7 +120,7 @@ def test_what_is_said_counts() -> None:
 
 def test_a_time_twice_is_refused_with_the_word_that_decides() -> None:
     source = make({"date": ("date", [0, DAY, DAY, 2 * DAY])})
-    with raises(DataError, match="1 and 2", column="date") as caught:
+    with raises(DataError, match="1 and sample 2", column="date") as caught:
         order_steps(source, "a table")
     assert "--read station=series" in str(caught.value)
     with raises(DataError, match="sample 1 ", column="date"):
@@ -132,7 +132,7 @@ def test_no_sample_reaches_over_a_gap() -> None:
     source = make({"date": ("date", DAY * np.array(days))})
     found = windows_of(source, 3)
     assert [1, 2, 3] in found and [4, 5, 6] in found and [2, 3, 4] not in found
-    assert "1 gap(s)" in order_steps(source, "a table").notes[0]
+    assert "1 long gap(s)" in order_steps(source, "a table").notes[0]
 
 
 def test_weekends_are_no_gaps() -> None:

@@ -1,0 +1,88 @@
+"""Errors about samples name their file, and their remedies work as printed."""
+
+import re
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+
+from tests.support.data.opened import read_all
+
+
+def write_runs(change, names=("x", "y"), prefix="run"):
+    """Write three files; `change` edits the arrays of the last."""
+    rng = np.random.default_rng(0)
+    for number in range(3):
+        arrays = {name: rng.uniform(8, 12, (10, 4)) for name in names}
+        if number == 2:
+            change(arrays)
+        with h5py.File(f"{prefix}{number}.h5", "w") as file:
+            file.update(arrays)
+
+
+@pytest.mark.parametrize(("name", "effect"), [("x", "imputed"), ("y", "loss ignores")])
+def test_a_sentinel_is_declared_in_one_step(shell, name, effect):
+    write_runs(lambda arrays: arrays[name][4].put(1, 1e30))
+    command = "shard run0.h5 run1.h5 run2.h5 --feature x --label y --overwrite --out data"
+    options = re.search(rf"add (--missing-value .*), so that [a-z ]*{effect}", shell(command))[1]
+    shell(f"{command} {options}")
+    assert np.argwhere(np.isnan(read_all("data")[name])).tolist() == [[24, 1]]
+    message = shell(f"{command} {options.partition(' --missing ')[0]}", fails=True)
+    assert f"run2.h5: field '{name}' of sample 4 " in message and effect in message
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        "x0.h5 x1.h5 x2.h5 --label-files y?.h5",
+        "x0.h5 x1.h5 x2.h5 y0.h5 y1.h5 y2.h5 --shuffle",
+        "x0.h5 x1.h5 x2.h5 --label-files y?.h5 --split 0.5,0.5",
+    ],
+)
+def test_an_error_names_the_file_of_its_field(shell, files):
+    write_runs(lambda arrays: None, ["x"], "x")
+    write_runs(lambda arrays: arrays["y"][7].put(0, np.nan), ["y"], "y")
+    command = f"shard {files} --feature x --label y --out data"
+    message = shell(command, fails=True)
+    assert "y2.h5: field 'y' of sample 7 " in message
+    shell(f"{command} " + re.search(r"add (--[a-z ]+),", message)[1])
+
+
+def test_a_label_that_is_no_class_names_its_file(shell):
+    for number, labels in enumerate(([0.0, 1.0, 1.0], [0.0, 0.5, 1.0])):
+        with h5py.File(f"{number}.h5", "w") as file:
+            file.update(x=np.eye(3), y=labels)
+    message = shell("shard 0.h5 1.h5 --label y --read y=class --out data", fails=True)
+    assert ", 1.h5: 'y' of sample 1 " in message
+
+
+@pytest.mark.parametrize(
+    ("report", "fails"), [("report {row} of the station", True), ("{weather}", False)]
+)
+@pytest.mark.parametrize("stations", [1, 2])
+def test_repeated_times_are_dropped_as_advised(shell, report, fails, stations):
+    pytest.importorskip("pandas")
+    lines = ["time,station,volume,report"]
+    for time in range(120):
+        for station in range(stations):
+            for weather in ["rain", "mist"][: 1 + (time % 10 == 3)]:
+                text = report.format(row=len(lines), weather=weather)
+                lines.append(f"{time},{station},{time + station}.5,{text}")
+    Path("a.csv").write_text("\n".join(lines))
+    command = "shard a.csv --feature time --label volume --frames 3 --ahead 1 --overwrite --out d"
+    command += " --read station=series" * (stations > 1)
+    call = re.search(r"call (\S+\(.*?\)) in a function", shell(command, fails or stations > 1))[1]
+    function = f"import pandas\ndef read(path):\n    return pandas.read_csv(path).{call}\n"
+    Path("readers.py").write_text(function)
+    assert "warning" not in shell(f"{command} --open readers.py:read")
+    assert len(read_all("d")["label"]) == 117 * stations
+
+
+def test_a_measurement_that_is_named_like_an_id(shell):
+    values = np.random.default_rng(0).normal(size=(30, 3))
+    np.savetxt("a.csv", values, "%.4f", ",", header="a,glcm_Id,y", comments="")
+    message = shell("shard a.csv --out first")
+    option = re.search(r"warning: .*glcm_Id.* add (--read \S+)", message)[1]
+    shell(f"shard a.csv {option} --out data")
+    np.testing.assert_allclose(read_all("data")["features"], values[:, :2], atol=1e-4)
