@@ -32,6 +32,13 @@ def _converter() -> ModuleType:
     return tensors
 
 
+@cache
+def _overwrites() -> ModuleType:
+    from mpidl.collectives import overwrites
+
+    return overwrites
+
+
 def _nothing() -> None:
     pass
 
@@ -110,6 +117,9 @@ def checked_buffer(
             checks.refuse_read_only(what, name)
         buffer = FlatBuffer(array)
     else:
+        if writable:  # first, because the buffer is a further user of the tensor's memory
+            with _reading(given):
+                _overwrites().watch_overwritten(given, what)
         buffer = _tensor_buffer(given)
     if booleans and buffer.array.dtype == np.bool_:
         buffer.array = buffer.array.view(np.uint8)
@@ -123,13 +133,18 @@ def is_contiguous_array(given: object) -> bool:
 
 
 def open_flat(
-    given: object, what: str, name: str = "", *, writable: bool = True
+    given: Any, what: str, name: str = "", *, writable: bool = True, booleans: bool = False
 ) -> tuple[Any, Callable[[], None]]:
     """Return `array` and `store` of `checked_buffer`, with less work for a contiguous array."""
-    if is_contiguous_array(given):
+    if is_contiguous_array(given) and not (booleans and has_booleans(given)):
         return checks.flatten(given, what, name, writable=writable), _nothing
-    buffer = checked_buffer(given, what, name, writable=writable)
+    buffer = checked_buffer(given, what, name, writable=writable, booleans=booleans)
     return buffer.array, buffer.store
+
+
+def has_booleans(given: object) -> bool:
+    """Return whether `given` is a NumPy or CuPy array of booleans."""
+    return getattr(getattr(given, "dtype", None), "kind", "") == "b"
 
 
 def is_copy(store: Callable[[], None]) -> bool:

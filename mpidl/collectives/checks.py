@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 
-from mpidl.collectives.reduction import FLOAT16, MEAN, NUMBERS, OP_CODES, call_hash, is_half
+from mpidl.collectives.reduction import (
+    FLOAT16,
+    MEAN,
+    MPI_OPERATIONS,
+    NUMBERS,
+    OP_CODES,
+    call_hash,
+    is_half,
+)
 from mpidl.collectives.shared import disagreement
 from mpidl.comm import mpi, objects
 from mpidl.comm.transport import array_module
@@ -84,6 +92,17 @@ def flatten(value: Any, what: str, name: str, *, writable: bool = True) -> Any:
     if isinstance(value, np.matrix):  # it would stay two-dimensional
         value = np.asarray(value)
     return value.reshape(-1)
+
+
+def name_operation(op: Any) -> Any:
+    """Return mpidl's name for one of mpi4py's reductions, and any other value unchanged."""
+    if type(op) is str:
+        return op
+    MPI = mpi.load()
+    for name, constant in MPI_OPERATIONS.items():
+        if isinstance(op, MPI.Op) and op == getattr(MPI, constant):
+            return name
+    return op
 
 
 def operation(op: str, dtype: Any, name: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Hashable, Iterable
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
 import numpy as np
 
@@ -161,7 +161,7 @@ class Group(Activity):
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
         subgroups: Groups that are freed with this one.
-        rings: The results of `prepare_ring`, by shape, dtype, reduction and name.
+        rings: The prepared all-reduces, by shape, dtype, reduction, name and algorithm.
         cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
 
@@ -216,11 +216,14 @@ class Group(Activity):
         self.requests = self.comm.requests if self.protected else MPI.Request
         self.nobody = MPI.PROC_NULL
 
+    def _refuse_freed(self) -> NoReturn:
+        remedy = "create a new Group, or pass its communicator"
+        raise CollectiveError(f"the group {self.name!r} has been freed", remedy=remedy)
+
     def _complete(self) -> None:
         """Finish the set-up that a reservation has left to the first collective."""
         if self.is_freed:
-            remedy = "create a new Group, or pass its communicator"
-            raise CollectiveError(f"the group {self.name!r} has been freed", remedy=remedy)
+            self._refuse_freed()
         if self._is_incomplete:
             with self.during(CREATION):
                 assigned = self._find_assigned()
@@ -494,7 +497,7 @@ def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
     sets up shared memory, compares the GPUs (`mixed`) and sends rank 0's `tuning_table`.
 
     Raises:
-        CollectiveError: `comm` is not a communicator.
+        CollectiveError: `comm` is not a communicator, or has been freed.
     """
     global _keyval, _latest
     latest = _latest  # read once: another thread may replace it
@@ -502,11 +505,18 @@ def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
         known: Group = latest[1]
         return known
     if isinstance(comm, Group):
+        if comm.is_freed:
+            comm._refuse_freed()
         return comm
     given = comm
     comm = get_communicator(given)
     MPI = mpi.load()
-    if not isinstance(comm, (MPI.Intracomm, Protected)) or comm == MPI.COMM_NULL:
+    if isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL:
+        raise CollectiveError(
+            "the communicator has been freed, or does not contain this rank",
+            remedy="make this call only on the ranks that take part, and before comm.Free()",
+        )
+    if not isinstance(comm, (MPI.Intracomm, Protected)):
         raise CollectiveError(
             f"a collective needs a communicator, got {type(comm).__name__}",
             remedy="pass an mpi4py communicator, a Group, or the result of mpidl.init()",

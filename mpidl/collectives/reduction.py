@@ -22,6 +22,7 @@ OPERATIONS: dict[str, Any] = {
     "min": np.minimum,
     "max": np.maximum,
 }
+MPI_OPERATIONS = {"sum": "SUM", "product": "PROD", "min": "MIN", "max": "MAX"}  # in mpi4py.MPI
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 FLOAT16 = np.dtype(np.float16)
 # Dtype codes of kernels/cpu/shared.c. Complex numbers are added as pairs of floats.

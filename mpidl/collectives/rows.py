@@ -25,7 +25,7 @@ def all_gather_rows(array: Any, *, comm: Ranks, name: str = "") -> Any:
         name: Name of the array in error messages.
 
     Returns:
-        A new array of the same library, on the same device.
+        A new array of the same library, on the same device. A tensor has no gradient.
 
     Raises:
         CollectiveError: On every rank, if the dtypes or the shapes of a row differ.

@@ -330,13 +330,15 @@ def _reserve_groups(context: Context, given: MPITypes.Comm) -> None:
         reserve_group(comm, context.comm, context.node, find_reservation(context.comm))
 
 
-def get_communicator(ranks: MPITypes.Comm | Context) -> MPITypes.Comm:
-    """Return the communicator of a `comm=` argument, in either of its forms."""
+def get_communicator(ranks: MPITypes.Comm | Context | Activity) -> MPITypes.Comm:
+    """Return the communicator of a `comm=` argument: a communicator, a `Context` or a `Group`."""
+    if isinstance(ranks, Activity):  # the base class of `Group`
+        return cast("MPITypes.Comm", vars(ranks)["comm"])
     return ranks.comm if isinstance(ranks, Context) else ranks
 
 
 def resolve_ranks(
-    comm: MPITypes.Comm | Context | None,
+    comm: MPITypes.Comm | Context | Activity | None,
     context: Context | None = None,
     *,
     is_collective: bool = True,
@@ -359,8 +361,8 @@ def resolve_ranks(
         return ranks
     mpi.require_running()
     if is_collective:
-        return _find_context(ranks, None)
-    return _with_communicator(single_rank(), _check_usable(ranks))
+        return _find_context(get_communicator(ranks), None)
+    return _with_communicator(single_rank(), _check_usable(get_communicator(ranks)))
 
 
 def _with_communicator(context: Context, comm: MPITypes.Intracomm) -> Context:
@@ -605,7 +607,9 @@ def _check_usable(comm: object) -> MPITypes.Intracomm:
         return cast("MPITypes.Intracomm", comm)
     none = isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL
     raise ConfigError(
-        "this rank is not in the communicator" if none else f"{comm!r} is not an MPI communicator",
+        "this rank is not in the communicator, or it has been freed"
+        if none
+        else f"{comm!r} is not an MPI communicator",
         option="comm",
         remedy="make this call only on the ranks that take part"
         if none

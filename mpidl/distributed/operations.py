@@ -60,6 +60,7 @@ def all_reduce(
     """
     resolved, buffer = resolve_group(group), checked_buffer(array, "all_reduce", name)
     flat = buffer.array
+    op = checks.name_operation(op)
     if _joinable(resolved, async_op):
         active = announce(flat, op, resolved)
         if active < resolved.size:

@@ -51,7 +51,7 @@ class ModelRanks:
     """The ranks of `Model.connect`. Creating it is collective if the model's layers communicate."""
 
     def __init__(self, model: Model, comm: MPITypes.Comm | Context | Group) -> None:
-        context = resolve_ranks(comm.comm if isinstance(comm, Group) else comm, is_collective=False)
+        context = resolve_ranks(comm, is_collective=False)
         if context is None:
             remedy = "for a model of this rank alone, pass MPI.COMM_SELF"
             raise ConfigError("comm must be a communicator, got None", remedy=remedy)

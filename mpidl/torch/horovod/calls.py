@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from mpidl.collectives.overwrites import watch_overwritten
 from mpidl.comm.transport import follow
 from mpidl.distributed import Handle, ProcessGroup
 from mpidl.distributed.groups import resolve_group
@@ -77,7 +78,7 @@ def _validating(kind: str, name: str | None, group: ProcessGroup) -> Iterator[No
         raise
 
 
-def _detached(kind: str, tensors: Sequence[Any]) -> list[Any]:
+def _detached(kind: str, tensors: Sequence[Any], *, in_place: bool = False) -> list[Any]:
     for tensor in tensors:
         try:
             check_dense(tensor, kind)
@@ -93,6 +94,8 @@ def _detached(kind: str, tensors: Sequence[Any]) -> list[Any]:
             f"the tensors of a grouped {kind} must be on one type of device",
             remedy="make one call for each type of device",
         )
+    for tensor in tensors if in_place else ():
+        watch_overwritten(tensor, f"{kind}_")
     return [tensor.detach() for tensor in tensors]
 
 
@@ -166,7 +169,7 @@ def submit_reduction(
     """Submit an all-reduce or a reduce-scatter, whose result is a list of tensors."""
     group = resolve_group(group_of(process_set))
     with _validating(kind, name, group):
-        tensors = _detached(kind, tensors)
+        tensors = _detached(kind, tensors, in_place=in_place)
         _check_reduction(kind, tensors, op, group.size)
     before, after = map(float, factors)
     if not in_place and (kind == ALLREDUCE or before != 1):
@@ -204,7 +207,7 @@ def submit_broadcast(
     """Submit a broadcast, whose result is a list of one tensor."""
     group = resolve_group(group_of(process_set))
     with _validating(BROADCAST, name, group):
-        [tensor] = _detached(BROADCAST, [tensor])
+        [tensor] = _detached(BROADCAST, [tensor], in_place=in_place)
         root = _root_within(group, root_rank)
     operands = Operands([tensor if in_place else _dense_copy(tensor)])
     operands.root = root

@@ -95,8 +95,9 @@ def test_what_is_no_array_of_numbers_is_refused(context: Any) -> None:
         for kind, value in wrong.items():
             if what in ("broadcast_parameters", "broadcast_optimizer_state") and value is None:
                 continue
-            if kind == "truth values" and what.startswith("broadcast"):
-                continue  # its broadcasts copy booleans
+            is_copy = what.startswith("collectives.") and not ("reduce" in what or "rounds" in what)
+            if kind == "truth values" and (is_copy or what.startswith("broadcast")):
+                continue
             with pytest.raises(CollectiveError) as caught:
                 call(value)
             assert caught.value.remedy, (what, kind)

@@ -8,12 +8,14 @@ import numpy as np
 import pytest
 
 from mpidl.backend import create_ops
-from mpidl.collectives import all_reduce, dispatch
+from mpidl.collectives import all_reduce, api, dispatch
 from mpidl.comm.nodes import tcp
+from mpidl.errors import CollectiveError
 from mpidl.nn import Dense, Model
 from mpidl.sync import AllReduce
 from tests.support.collectives.count_limits import METHODS
 from tests.support.collectives.pieces import group  # noqa: F401
+from tests.support.raising import raises
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
 # Elements per rank: around the limits of a blocking message, of a piece and of a segment
@@ -110,3 +112,15 @@ def test_the_setting_decides_how_gradients_are_sent(context, algorithm, method, 
     assert (parameters.gradient("dense1.weight") == context.size).all()
     assert nbytes.keys() == {method}
     assert nbytes[method] >= 4 * 512 * 512
+
+
+@pytest.mark.parametrize("op", ["sum", "mean"])
+def test_a_repeated_native_call_skips_the_plan_but_compares_the_ranks(group, op, monkeypatch):
+    for length in (4, 5):
+        all_reduce(np.ones(length), comm=group, op=op, algorithm="native")
+    monkeypatch.delattr(api, "_all_reduce")
+    values = np.full(4, group.rank + 1.0)
+    all_reduce(values, comm=group, op=op, algorithm="native")
+    assert (values == getattr(np, op)(np.arange(1.0, group.size + 1))).all()
+    with raises(CollectiveError, match="5 x float64"):
+        all_reduce(np.ones(4 + (group.rank == 1)), comm=group, op=op, algorithm="native")

@@ -114,22 +114,23 @@ def test_collectives_take_any_shape(shape, context):
     assert (transposed == context.size).all()
 
 
-@pytest.mark.ci("mean-f8-1", "max-i2-1", "max-i2-1600001")
+@pytest.mark.ci("*-mean-f8-1", "*-max-i2-1", "ring-max-i2-1600001")
 @pytest.mark.slow("*-1600001")
 @pytest.mark.parametrize("length", [1, 2, 100, 5000, 1_600_001])
 @pytest.mark.parametrize(
     ("op", "dtype"), [("sum", "f4"), ("mean", "f8"), ("mean", "i8"), ("max", "i2"), ("sum", "c8")]
 )
-def test_a_repeated_ring_has_the_bits_of_the_first(length, op, dtype, context):
+@pytest.mark.parametrize("algorithm", ["ring", "native"])
+def test_a_repeated_call_has_the_bits_of_the_first(algorithm, length, op, dtype, context):
     group = collectives.Group(context.comm)
     local = np.random.default_rng(context.rank).normal(0, 99, length).astype(dtype)
     results = [local.copy() for _ in range(3)]
     for number, values in enumerate(results):
         if number == 2 and context.rank == 1:  # the ranks need not take the same path
             group.rings.clear()
-        collectives.all_reduce(values, comm=group, op=op, algorithm="ring")
+        collectives.all_reduce(values, comm=group, op=op, algorithm=algorithm)
     local.flags.writeable = False
     with raises(CollectiveError, match="read-only"):
-        collectives.all_reduce(local, comm=group, op=op, algorithm="ring")
+        collectives.all_reduce(local, comm=group, op=op, algorithm=algorithm)
     group.free()
     assert len({values.tobytes() for values in results}) == 1
