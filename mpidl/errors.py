@@ -7,8 +7,9 @@ import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
+from enum import StrEnum, auto
 from traceback import walk_tb
-from typing import Literal, NamedTuple, Self
+from typing import Literal, NamedTuple, Self, TypeVar
 
 import msgspec
 
@@ -20,6 +21,17 @@ UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 STOPPED = 75  # exit status of a job that a signal has stopped, after saving
 OUTAGE = 74  # exit status with which ranks report a file system error to their supervisor
 LOST = 76  # exit status of a job that timed out waiting for a rank
+
+
+class Reason(StrEnum):
+    """The causes on which mpidl's own code acts when it catches an error."""
+
+    FAILED_PASS = auto()  # a module has failed in a test pass on training samples
+    MADE_UP_VALUES = auto()  # it has failed on made-up samples
+    UNSUITABLE_OUTPUTS = auto()  # it has returned something that this interface cannot use
+    NO_PREDICTION = auto()  # its outputs are valid, but none fits the label
+    NO_DATASET = auto()  # an HDF5 file lacks a dataset
+    BAD_SAMPLE = auto()  # the error names the sample that has caused it
 
 
 class MpidlError(Exception):
@@ -45,6 +57,7 @@ class MpidlError(Exception):
         location: `where` without the rank.
     """
 
+    _error_reason: Reason | None = None  # see `with_reason`
     _errno: int | None = None  # the `find_errno` of a copy, which lacks the original's causes
 
     def __init__(
@@ -108,6 +121,7 @@ class MpidlError(Exception):
         copy.setting, copy.file = setting or self.setting, str(file) or self.file
         copy.column, copy.option = column or self.column, option or self.option
         copy._errno = find_errno(self) or None
+        copy._error_reason = self._error_reason
         return copy.with_rank(None if where else self.rank)
 
     def with_rank(self, rank: int | None) -> Self:
@@ -119,6 +133,20 @@ class MpidlError(Exception):
         """Return the location and the problem, with the remedy on a second line."""
         head = f"{self.where}: {self.what}" if self.where else str(self.what)
         return f"{head}\n  what to do: {self.remedy}" if self.remedy else head
+
+
+Error = TypeVar("Error", bound=MpidlError)
+
+
+def with_reason(reason: Reason, error: Error) -> Error:
+    """Give an error a reason, which its copies and the other ranks get too, and return it."""
+    error._error_reason = reason
+    return error
+
+
+def find_reason(error: MpidlError) -> Reason | None:
+    """Return the reason of an error. Code must test this, and never the wording of a message."""
+    return error._error_reason
 
 
 class ConfigError(MpidlError):

@@ -29,12 +29,15 @@ from mpidl.modeling.datasets import open_reader, open_split
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.module_search import InterfaceSearch
 from mpidl.modeling.samples import offer_samples, read_first_inputs
+from mpidl.modeling.unpaired import build_or_unpair
 from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
+from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.verify.compare import Batch, Probe, real_probes
 from mpidl.storage import choose_protection, current_operation
+from mpidl.task import Task
 
 PROBE_SAMPLES = 4
 
@@ -88,10 +91,16 @@ def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
     from mpidl.models.weights import instance
 
     with _open_training(config, collates=False) as reader:
-        with route_messages(None):
-            task = choose_task(reader.manifest, config)
-        search = InterfaceSearch(config, offer_samples(reader, task, config))
-        model = build_for_data(config.model, task, NumpyOps(), search=search)
+
+        def choose(is_unpaired: bool) -> Task:
+            with route_messages(None):
+                return choose_task(reader.manifest, config, is_unpaired=is_unpaired)
+
+        def build(task: Task) -> Model:
+            search = InterfaceSearch(config, offer_samples(reader, task, config))
+            return build_for_data(config.model, task, NumpyOps(), search=search)
+
+        task, model = build_or_unpair(config, choose, build)
         reader.select(task.spec.field_names)
         first = read_first_inputs(reader, task, model)
     has_fields = isinstance(first, FieldBatch)

@@ -32,6 +32,7 @@ from mpidl.report.charts import plot_run
 from mpidl.report.stored import COMPARISON
 from mpidl.storage import Operation
 from mpidl.task.metrics import describe_metrics
+from mpidl.task.spec import CUSTOM_LOSS
 
 if TYPE_CHECKING:
     from typing import Unpack
@@ -113,7 +114,10 @@ class Run:
             epochs: dict[int, dict[str, Any]] = {}
             for record in self._records:
                 if record["kind"] in ("step", "callback"):
-                    epochs.setdefault(record["epoch"], {}).update(record, epoch=record["epoch"] + 1)
+                    row = epochs.setdefault(record["epoch"], {})
+                    row.update(record, epoch=record["epoch"] + 1)
+                    if record["kind"] == "step":
+                        row.pop("samples", None)
             rows = list(epochs.values())
         names = dict.fromkeys(["epoch", *(name for row in rows for name in row)] if rows else [])
         names = {name: None for name in names if name not in ASIDE}
@@ -242,7 +246,8 @@ class Run:
         Returns:
             (n,) classes or numbers, or (n, ...) for labels of that shape. With a custom step, the
             outputs of `predict_step`: an array (n, ...), or a list of n arrays if their size
-            varies, or a dict of these.
+            varies, or a dict of these. For the task `custom_loss`, the module's output, or a dict
+            if it has several.
 
         Raises:
             DataError: The samples do not match the model.
@@ -251,6 +256,8 @@ class Run:
             if trained.predictor.is_custom:
                 return trained.predict_custom(x, self._objects)
             predictions = trained.predict(x)
+            if trained.spec.task == CUSTOM_LOSS and len(predictions) > 1:
+                return predictions
             name = next(name for name in predictions if name != "probability")
             classes = self.classes
             if name == LABEL and classes is not None:

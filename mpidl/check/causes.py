@@ -16,6 +16,10 @@ _CAUSES = {
         "the loss is not a mean over samples, but it is computed per micro-batch and averaged",
         f"make the loss return the mean of per-sample terms or a pair (sum, count), {_ONE_PASS}",
     ),
+    "targets": (
+        "the loss seems to be written for another shape of the targets, and broadcasts them",
+        "reshape them in the loss, as the warning above shows",
+    ),
     "term": (
         "training_step does not return a mean over samples: {}",
         "return (sum, count) for a mean over tokens, atoms or weights, a list for a sum of such "

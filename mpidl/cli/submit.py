@@ -324,9 +324,9 @@ def _describe_limit(args: SubmitCommand, plan: PlannedJob) -> str:
     if args.restart.checkpoints or args.restart.restart_args:
         return f"signaled {notice} s before that, and requeued from its last checkpoint"
     return (
-        f"signaled {notice} s before that, and requeued if it uses State or fleet's checkpoints, "
-        "commits samples, or resumes by itself from one fixed file; other scripts need "
-        "--checkpoints"
+        f"signaled {notice} s before that, and requeued if it uses State, fleet's checkpoints or "
+        "mpidl's callback for Lightning or transformers, commits samples, or resumes by itself "
+        "from one fixed file; other scripts need --checkpoints"
     )
 
 

@@ -39,6 +39,7 @@ from mpidl.modeling.custom.settings import check_settings, check_standard
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.module_search import InterfaceSearch, may_be_due_to_made_up_values
+from mpidl.modeling.unpaired import build_or_unpair
 from mpidl.nn import Model
 from mpidl.nn.torch.tracking.failures import may_need_gpu
 from mpidl.storage import site_security
@@ -120,11 +121,22 @@ def check_run(
     return FLOAT * count * (1 + config.optim.buffer_count)
 
 
-def _build_without_samples(config: Config, task: Task, precision: str) -> Model | None:
-    """Build the model; return None if only real samples can show whether its module works."""
-    try:
+def _build_without_samples(
+    config: Config, manifest: Manifest, precision: str
+) -> tuple[Task, Model | None]:
+    """Build the task, and the model unless only real samples can show whether its module works."""
+    tasks = []
+
+    def choose(is_unpaired: bool) -> Task:
+        tasks.append(choose_task(manifest, config, is_unpaired=is_unpaired))
+        return tasks[-1]
+
+    def build(task: Task) -> Model:
         search = InterfaceSearch(config)
         return build_for_data(config.model, task, NumpyOps(), precision, search=search)
+
+    try:
+        return build_or_unpair(config, choose, build)
     except ConfigError as error:
         if may_need_gpu(error) or not may_be_due_to_made_up_values(error):
             raise
@@ -132,7 +144,7 @@ def _build_without_samples(config: Config, task: Task, precision: str) -> Model 
             "the run is not fully checked, because no samples are read here; the job fails too, "
             f"unless the module only needs real samples: {error.what}"
         )
-        return None
+        return tasks[-1], None
 
 
 def _check_from_manifests(
@@ -171,8 +183,9 @@ def _check_from_manifests(
         if not data.by_position:
             grids = manifests[data.folders[0]].grids or None
             manifests = {place: align_manifest(each, grids) for place, each in manifests.items()}
-        task = choose_task(pool(data.folders, [manifests[place] for place in data.folders]), config)
-        if model := _build_without_samples(config, task, precision):
+        pooled = pool(data.folders, [manifests[place] for place in data.folders])
+        task, model = _build_without_samples(config, pooled, precision)
+        if model:
             check_standard(config, model)
         for place in manifests.keys() & data.held_out.values():
             shapes = {name: field.shape for name, field in manifests[place].fields.items()}

@@ -17,7 +17,15 @@ from mpidl.comm import mpi
 from mpidl.comm.activity import recorded
 from mpidl.comm.codec import pack as pack
 from mpidl.comm.codec import unpack as unpack
-from mpidl.errors import CollectiveError, MpidlError, as_unicode, find_errno
+from mpidl.errors import (
+    CollectiveError,
+    MpidlError,
+    Reason,
+    as_unicode,
+    find_errno,
+    find_reason,
+    with_reason,
+)
 from mpidl.messages import MessageText, Parts, text_from_parts
 
 if TYPE_CHECKING:
@@ -173,6 +181,7 @@ class ErrorRecord(msgspec.Struct, frozen=True):
     option: str = ""
     rank: int | None = None
     errno: int = 0
+    reason: Reason | None = None
 
     @classmethod
     def of(cls, error: MpidlError) -> ErrorRecord:
@@ -189,6 +198,7 @@ class ErrorRecord(msgspec.Struct, frozen=True):
             option=as_unicode(error.option),
             rank=error.rank,
             errno=find_errno(error),
+            reason=find_reason(error),
         )
 
     def error(self) -> MpidlError:
@@ -204,6 +214,8 @@ class ErrorRecord(msgspec.Struct, frozen=True):
         error.setting, error.file = self.setting, self.file
         error.column, error.option = self.column, self.option
         error._errno = self.errno
+        if self.reason:
+            with_reason(self.reason, error)
         return error.with_rank(self.rank)
 
 

@@ -20,7 +20,7 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, list_indices
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import DataError
+from mpidl.errors import DataError, Reason, with_reason
 
 Shapes = dict[str, Shape]
 
@@ -200,7 +200,8 @@ class VolumeReader(Reader):
         if len(set(spaces.values())) > 1:
             file, row = self.locate(sample)
             what = f"the fields of sample {row} must have one spatial size, but have {spaces}"
-            raise DataError(what, file=file, remedy="correct this sample, or leave it out")
+            error = DataError(what, file=file, remedy="correct this sample, or leave it out")
+            raise with_reason(Reason.BAD_SAMPLE, error)
         return next(iter(spaces.values()))
 
     def reopen(self, fields: Sequence[str]) -> Reader:

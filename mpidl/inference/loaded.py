@@ -30,6 +30,7 @@ from mpidl.inference.code_choice import check_trained_layout, choose_config
 from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, ModelSource
 from mpidl.inference.trained_spec import read_trained_spec, with_former_dimensions
+from mpidl.log import logger
 from mpidl.modeling.build import check_same_parameters, rebuild_for_data
 from mpidl.modeling.custom.build import build_step_model, step_layer
 from mpidl.modeling.frozen import as_saved, build_for_inference
@@ -37,6 +38,7 @@ from mpidl.modeling.handbuilt.rebuild import LayerClasses, rebuild_network
 from mpidl.modeling.inputs import Inputs
 from mpidl.modeling.lock import CopyableLock
 from mpidl.modeling.module_search import may_be_due_to_made_up_values
+from mpidl.modeling.prediction import doubt_pairing
 from mpidl.modeling.python_state import load_python_state, python_state_of
 from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.custom import is_in_pytorch
@@ -287,6 +289,8 @@ class LoadedRun(LoadedModel):
                 self.model = self._build_for(task, build, meta.module_call, is_recorded=not code)
         if code:
             check_trained_layout(meta, self.model, path)
+        if announce and (warning := doubt_pairing(task, self.config.task.prediction)):
+            logger.warning(warning)
         self._wrap_model(task)
 
     def _wrap_model(self, task: Task) -> None:

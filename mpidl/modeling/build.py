@@ -58,6 +58,7 @@ from mpidl.usercode.construction import construction_options
 from mpidl.usercode.python_state import PythonState
 
 if TYPE_CHECKING:
+    from mpidl.nn.torch.loss import TorchLoss
     from mpidl.nn.torch.sharded.requests import ShardingProtocol
 
 
@@ -397,9 +398,11 @@ def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
 
 
 def follow_series_order(loss: Loss, task: Task) -> Loss:
-    """Make a PyTorch loss take outputs and series in the form that the module returns."""
+    """Make a PyTorch loss take outputs, series and targets in the form of the run."""
     if hasattr(loss, "transposes_series") and hasattr(loss, "packed"):
-        loss.packed = task.spec.packed
+        torch_loss = cast("TorchLoss", loss)
+        torch_loss.packed = task.spec.packed
+        torch_loss.target_form = task.spec.target_form or None
     if task.spec.series_channels_first and hasattr(loss, "transposes_series"):
         loss.transposes_series = True
     return loss

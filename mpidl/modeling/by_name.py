@@ -320,6 +320,8 @@ def locate_outputs(task: Task, shape: tuple[int, ...]) -> dict[str, Indices]:
     """
     spec = task.spec
     numbers = np.arange(math.prod(shape)).reshape(shape)
+    if spec.packed and spec.packed.index is None:
+        return {name: part[0] for name, part in task.predictions(numbers.reshape(1, -1)).items()}
     if not isinstance(task, Regression | Rollout):
         names: Sequence[str] = spec.target.class_names or ()
         if spec.task == "multilabel":

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from mpidl.backend import Ops
 from mpidl.config import LossConfig
@@ -15,10 +15,14 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.log import logger
 from mpidl.nn import Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, OF_LOSS
-from mpidl.task import Task
+from mpidl.task import InputSpec, Task
 from mpidl.usercode.code import is_code
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.loss import TorchLoss
 
 SPLIT_WARNING = (
     "the loss is not a mean over samples, but it is computed for each micro-batch "
@@ -29,11 +33,16 @@ SPLIT_WARNING = (
 )
 
 
-def parameter_layers(config: LossConfig, ops: Ops) -> list[Layer]:
-    """Construct a custom loss, and return layers that hold its trainable parameters, if any."""
+def has_own_loss(config: LossConfig) -> bool:
+    """Return whether the loss is a PyTorch function or class."""
     from mpidl.nn.losses.custom import OwnLoss
 
-    if not (is_code(config.name) and isinstance(config.chosen, OwnLoss)):
+    return is_code(config.name) and isinstance(config.chosen, OwnLoss)
+
+
+def parameter_layers(config: LossConfig, ops: Ops) -> list[Layer]:
+    """Construct a custom loss, and return layers that hold its trainable parameters, if any."""
+    if not has_own_loss(config):
         return []
     loss: Any = config.chosen(ops, **asdict(config.options))
     return list(loss.layers())
@@ -73,8 +82,20 @@ def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, .
     return arrays
 
 
+def record_loss_trial(spec: InputSpec, loss: TorchLoss) -> InputSpec:
+    """Return `spec` with what the trial of a loss has found, and log the form of its targets."""
+    if loss.target_form:
+        spec = replace(spec, target_form=loss.target_form)
+        logger.info(loss.form_note)
+    if spec.interface and spec.packed and spec.packed.index in loss.ignored_outputs:
+        spec = replace(spec, interface=replace(spec.interface, has_idle_prediction=True))
+    return spec
+
+
 def describe_split(loss: Loss, micro_batches: int, ranks: int) -> str:
     """Return a warning if the loss depends on how the batch is split, or else ""."""
+    if warning := getattr(loss, "form_warning", ""):  # it is the cause, on any number of ranks
+        return str(warning)
     if not loss.depends_on_split or micro_batches * ranks == 1:
         return ""
     unless = "" if loss.has_weights else " without [privacy], task.distill and parallel.sequence"

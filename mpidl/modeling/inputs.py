@@ -31,6 +31,7 @@ from mpidl.errors import (
 )
 from mpidl.files.decoding import decode_tree
 from mpidl.log import logger
+from mpidl.modeling.custom_loss import has_own_loss
 from mpidl.modeling.fields.arrangement import (
     Arrangement,
     arrange_fields,
@@ -47,7 +48,7 @@ from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.constants import find_common_space, find_constants, repeat_over
-from mpidl.task.spec import Tiles, normalization, one_hot_columns
+from mpidl.task.spec import CUSTOM_LOSS, Tiles, normalization, one_hot_columns
 from mpidl.task.transforms import make_distinct
 from mpidl.task.variables import with_level_names
 from mpidl.usercode.code import is_code
@@ -109,6 +110,7 @@ def choose_task(
     levels: Mapping[str, Statistics] | None = None,
     volumes: bool = False,
     stacks: Collection[str] = (),
+    is_unpaired: bool = False,
 ) -> Task:
     """Determine the task of a run: its features, labels, layout and normalization.
 
@@ -120,6 +122,7 @@ def choose_task(
         levels: See `Arrangement`. Without them, such levels share their statistics.
         volumes: See `arrange_fields`.
         stacks: The fields whose channels are the first spatial axis of a volume.
+        is_unpaired: Choose the task `custom_loss`, because no output fits the label.
 
     Raises:
         DataError: The dataset lacks a field that the run needs.
@@ -141,6 +144,8 @@ def choose_task(
     constants = [] if is_apart or config.task.name == "rollout" else find_constants(stored[0])
     gridded = {name: field for name, field in features.items() if name not in constants}
     name, options = config.task.decide(config.loss.name, gridded or features, labels)
+    if is_unpaired or _lacks_task(config, name, TaskData(features, labels, "image", where)):
+        name, options = CUSTOM_LOSS, config.task._options_for(CUSTOM_LOSS)
     check_loss(name, config.loss.name)
     if config.task._has_open_options and name != "regression":
         logger.info(f"task.normalize has no effect: the task is {name}, not regression")
@@ -180,6 +185,32 @@ def choose_task(
         logger.info(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
     _check_dimensions(task, config.model.name, config.model.chosen.samples, where)
     return task
+
+
+def _has_own_module_and_loss(config: Config) -> bool:
+    return is_code(config.model.name) and has_own_loss(config.loss)
+
+
+def _are_tokens(features: Mapping[str, Field]) -> bool:
+    return all(len(f.shape) == 1 and f.classes is not None for f in features.values())
+
+
+def _lacks_task(config: Config, name: str, data: TaskData) -> bool:
+    """Return whether only a custom loss can use these labels, and log why."""
+    if config.task.name != AUTO or config.task.prediction is not None:
+        return False
+    if name == "language_model" and not _are_tokens(data.features):
+        text = "there is no label, so the loss gets the model's inputs as its targets"
+    elif name == "classification" and _has_own_module_and_loss(config):
+        try:
+            TASKS[name].describe_targets(TASKS[name].Options(), data)
+            return False
+        except DataError as error:
+            text = f"{error.what}, so the loss gets the stored labels (task.name chooses a task)"
+    else:
+        return False
+    logger.info(f"{text}. The task is {CUSTOM_LOSS!r}, whose only metric is the loss")
+    return True
 
 
 def _with_input_options(
@@ -398,10 +429,11 @@ def _choose_labels(
     wanted, task = config.data.label, config.task.name
     if task != AUTO and not TASKS[task].needs_label:
         return {}
-    tokens = all(len(f.shape) == 1 and f.classes is not None for f in features.values())
     labelled = wanted is not None or any(f.role == "label" for f in manifest.fields.values())
-    if task == AUTO and tokens and not labelled:
-        return {}
+    if not labelled and task in (AUTO, CUSTOM_LOSS):
+        is_autoencoder = config.task.prediction is None and _has_own_module_and_loss(config)
+        if is_autoencoder or (task == AUTO and _are_tokens(features)):
+            return {}
     return _choose(manifest, "label", wanted, where)
 
 

@@ -17,7 +17,7 @@ from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, Reason, find_reason
 from mpidl.log import logger, route_messages
 from mpidl.modeling.fields.arrangement import (
     arrange_fields,
@@ -28,6 +28,7 @@ from mpidl.modeling.fields.arrangement import (
 )
 from mpidl.modeling.inputs import choose_model_fields, choose_task
 from mpidl.modeling.preprocessing_notes import doubt_series_order
+from mpidl.modeling.unpaired import build_unpaired
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.losses.base import squeeze
@@ -129,9 +130,12 @@ def build_task_and_model(
     manifest, first = reader.manifest, readers_of(reader)[0]
     features, labels = choose_model_fields(manifest, config)
     volumes = find_volumes(config, features, labels)
-    task = choose_task(manifest, config, first, levels=levels)
-    if transforms.settings:
-        task = task.with_transforms(transforms)
+
+    def choose(is_unpaired: bool) -> Task:
+        chosen = choose_task(manifest, config, first, levels=levels, is_unpaired=is_unpaired)
+        return chosen.with_transforms(transforms) if transforms.settings else chosen
+
+    task = choose(False)
 
     def build_for_volumes(stacks: Collection[str] = ()) -> tuple[Task, Model] | None:
         if transforms.settings:  # they are fitted to the first arrangement
@@ -149,6 +153,8 @@ def build_task_and_model(
     except ConfigError as error:
         if volumes and (corrected := build_for_volumes()):
             return corrected
+        if find_reason(error) == Reason.NO_PREDICTION:
+            return build_unpaired(config, task, choose, build)
         explained = _with_setting(error, config, features, labels)
         if explained is error:
             raise

@@ -52,7 +52,7 @@ def log_preprocessing(task: Task, model: str, loss: str, *, is_stored: bool) -> 
         parts[-1] += " (data.normalize; off: data.mean = 0, data.std = 1)"
     if spec.fitted.settings:
         parts.append(f"transformed by {', '.join(spec.fitted.settings)}")
-    if spec.task == "rollout":
+    if spec.task == "rollout" or not spec.target.fields:
         parts.append("targets are scaled like the inputs")
     elif any(map(is_scaled, spec.target.fields)):
         parts.append(f"targets are standardized (off: {RAW_TARGETS})")

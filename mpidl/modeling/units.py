@@ -20,6 +20,7 @@ from mpidl.modeling.lock import CopyableLock
 from mpidl.nn import Model
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import softmax
+from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.regression import Regression
 from mpidl.task.rounding import MEAN_TOLERANCE
 
@@ -192,6 +193,8 @@ class UnitConverter:
             values *= std
             values += mean
             return values.astype(task.dtype, copy=False).reshape(len(outputs), *self._target_shape)
+        if isinstance(task, CustomLossTask):
+            return outputs.reshape(len(outputs), *task.joined_shape).copy()
         host = self.ops.to_host(outputs)
         if task.gives_tokens or self.spec.task == "classification":
             return self.ops.to_device(

@@ -2,7 +2,7 @@
 
 A model has one output array. If a module returns several tensors, or more columns than the label
 has, each sample's outputs are packed into one row of that array. A custom loss gets them unpacked,
-and the task selects the part that predicts the label.
+and the task selects the part that predicts the label, if there is one.
 """
 
 from __future__ import annotations
@@ -18,13 +18,22 @@ import msgspec
 import numpy as np
 
 from mpidl.backend import Array
+from mpidl.comm.transport import array_module
+from mpidl.errors import ConfigError, Reason, with_reason
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape
 
 OR_STEP = "or give the module a training_step, which may take and return anything"
-FAILED_PASS = "the module fails on a first batch"
-MADE_UP = "The values of this batch are made up"
+LEAST_PROBABILITY = 1e-37  # its logarithm is finite in float32
+Link: TypeAlias = Literal["logit", "probability"]
+LINKS: tuple[Link, ...] = ("logit", "probability")
 HostBatch: TypeAlias = np.ndarray | FieldBatch
+
+
+def refuse_outputs(what: str, remedy: str, where: str | None = None) -> ConfigError:
+    """Return the error for a module's outputs, which another interface may accept."""
+    error = ConfigError(what, where=where, setting="model.name", remedy=f"{remedy}; {OR_STEP}")
+    return with_reason(Reason.UNSUITABLE_OUTPUTS, error)
 
 
 class OutputStructure(msgspec.Struct, frozen=True):
@@ -38,6 +47,11 @@ class OutputStructure(msgspec.Struct, frozen=True):
     container: Literal["tensor", "tuple", "list", "dict", "namedtuple"]
     names: tuple[str, ...]
     shapes: tuple[Shape, ...]
+
+    @property
+    def width(self) -> int:
+        """The number of elements in a packed row."""
+        return sum(map(math.prod, self.shapes))
 
     def split(self, rows: Array) -> list[Array]:
         """Return the outputs that are packed in the rows of an array or a tensor."""
@@ -64,42 +78,66 @@ class PackedOutputs(msgspec.Struct, frozen=True):
     """A module's outputs, and the place of the prediction among them.
 
     Attributes:
-        index: The position of the output that holds the prediction.
+        index: The position of the output that holds the prediction; None if no output does.
         order: The axes of a sample of that output, with the channels last.
         columns: The sample's axis, start and stop of the prediction; None for the whole output.
+        link: What the output is, if it has one channel for two classes. It refers to class 1.
     """
 
     structure: OutputStructure
-    index: int
-    order: tuple[int, ...]
+    index: int | None
+    order: tuple[int, ...] = ()
     columns: tuple[int, int, int] | None = None
+    link: Link | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def prediction_shape(self) -> Shape:
         """The shape of a sample of `select`."""
+        if self.index is None:
+            return (self.structure.width,)
         shape = list(self.structure.shapes[self.index])
+        if self.link:
+            return (*(size for size in shape if size != 1), 2)
         if self.columns:
             axis, start, stop = self.columns
             shape[axis] = stop - start
         return tuple(shape[axis] for axis in self.order)
 
     def select(self, rows: Array) -> Array:
-        """Return a copy of the prediction in packed rows, with its channels last."""
+        """Return a copy of the prediction in packed rows, with its channels last.
+
+        With a `link`, these are the logits of both classes. Without a prediction, it is the rows.
+        """
+        if self.index is None:
+            return rows.copy()
         output = self.structure.split(rows)[self.index]
+        if self.link:
+            xp = array_module(rows)
+            positive = output.reshape(len(rows), *self.prediction_shape[:-1], 1)
+            if self.link == "logit":
+                return xp.concatenate([xp.zeros_like(positive), positive], axis=-1)
+            both = xp.concatenate([1 - positive, positive], axis=-1)
+            return xp.log(xp.maximum(both, LEAST_PROBABILITY))
         if self.columns:
             axis, start, stop = self.columns
             output = output[(*[slice(None)] * (1 + axis), slice(start, stop))]
         return output.transpose(0, *(axis + 1 for axis in self.order)).copy()
 
+    def locate(self) -> np.ndarray:
+        """Return the place in a row of each element of the prediction, before any `link`."""
+        places = np.arange(self.structure.width)[None]
+        return np.asarray(msgspec.structs.replace(self, link=msgspec.UNSET).select(places)).ravel()
+
     def name_others(self) -> dict[str, int]:
         """Return the array name and position of each output that is more than the prediction."""
         if self.structure.container == "tensor":
-            return {"output": 0} if self.columns else {}
+            return {"output": 0} if self.columns or self.index is None else {}
         names = enumerate(self.structure.names)
         return {f"output_{name}": n for n, name in names if n != self.index or self.columns}
 
     def describe_prediction(self) -> str:
         """Return the prediction as a Python expression, such as "outputs[:, 0:1]"."""
+        assert self.index is not None
         name = self.structure.names[self.index]
         lookups = {"tensor": "", "dict": f"[{name!r}]", "namedtuple": f".{name}"}
         text = "outputs" + lookups.get(self.structure.container, f"[{name}]")
@@ -109,17 +147,41 @@ class PackedOutputs(msgspec.Struct, frozen=True):
         return text
 
 
+class TargetForm(msgspec.Struct, frozen=True):
+    """The form in which a custom loss gets its targets.
+
+    Attributes:
+        unit_axes: The positions of their axes of size 1, where 0 is the batch axis; None keeps the
+            stored shape.
+        as_floats: Whether integers get the dtype of the outputs.
+    """
+
+    unit_axes: tuple[int, ...] | None = None
+    as_floats: bool = False
+
+    def shape_of(self, stored: Shape) -> Shape:
+        """Return the shape of a batch of targets in this form."""
+        if self.unit_axes is None:
+            return tuple(stored)
+        shape = [stored[0], *(size for size in stored[1:] if size != 1)]
+        for axis in self.unit_axes:
+            shape.insert(axis, 1)
+        return tuple(shape)
+
+
 class ModuleInterface(msgspec.Struct, frozen=True):
     """What a module needs beyond one output tensor and inputs with a channel axis.
 
     Attributes:
         scalars: The input fields that it takes as (n,) instead of (n, 1).
         needs_samples: Whether it fails on random floats and integer zeros.
+        has_idle_prediction: Whether the loss ignores the output that is taken for the prediction.
     """
 
     scalars: tuple[str, ...] = ()
     needs_samples: bool = False
     outputs: PackedOutputs | None = None
+    has_idle_prediction: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 @dataclass(frozen=True)

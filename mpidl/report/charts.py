@@ -82,8 +82,10 @@ def run_charts(facts: RunFacts) -> Iterator[Chart]:
 
 
 def _curves(facts: RunFacts, name: str) -> Chart:
+    steps = facts.of_kind("step", name)
+    full = [record for record in steps if "samples" not in record]  # a tiny batch makes a spike
     lines = [
-        _line("training batches", facts.of_kind("step", name), name, 0),
+        _line("training batches", full or steps, name, 0),
         _line(f"{facts.split} data", facts.of_kind("evaluation", name), name, 1, marked=True),
         _line("callback", facts.of_kind("callback", name), name, 2, marked=True),
     ]

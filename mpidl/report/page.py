@@ -402,10 +402,17 @@ def _column_types(plan: ReadingPlan, name: str, field: Field) -> str:
     """Return the table columns that make up a field, as in "age, soil (3 categories)"."""
     if name not in ("features", "label") or not plan.columns:
         return ", ".join(field.columns)
-    return ", ".join(
-        f"{column} ({len(entry.words)} categories)" if entry.kind == "word" else column
+    stored = list(dict.fromkeys(column.partition("=")[0] for column in field.columns))
+    places = {column: place for place, column in enumerate(stored)}
+    entries = [
+        (column, entry)
         for column, entry in plan.columns.items()
         if entry.role == field.role or column in field.columns
+    ]
+    entries.sort(key=lambda pair: places.get(pair[0], len(places)))
+    return ", ".join(
+        f"{column} ({len(entry.words)} categories)" if entry.kind == "word" else column
+        for column, entry in entries
     )
 
 

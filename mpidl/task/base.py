@@ -27,7 +27,7 @@ from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, Reason, with_reason
 from mpidl.log import logger, route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.nn.layers.skip_path import SkipPath
@@ -257,7 +257,8 @@ class Task(ABC):
             label = name_in_source(target.fields[0].name, self._planned_label_columns)
             advice = advise_on_empty_classes(label, is_column=bool(self._planned_label_columns))
             remedy += f"; if the labels start at 1 or skip numbers, {advice}"
-        return ConfigError(what, setting="model", remedy=remedy)
+        error = ConfigError(what, setting="model", remedy=remedy)
+        return with_reason(Reason.UNSUITABLE_OUTPUTS, error)
 
     def _expected_outputs(self) -> tuple[str, str]:
         """Return a description of the required output shape and a remedy, for an error message."""

@@ -14,7 +14,7 @@ from mpidl.options import OneOf, Place, Section
 from mpidl.registry import Choice, Registry
 from mpidl.task.base import Task
 from mpidl.task.distill import DistillConfig
-from mpidl.task.spec import InputSpec
+from mpidl.task.spec import CUSTOM_LOSS, InputSpec
 from mpidl.usercode.code import is_code
 
 AUTO = "auto"
@@ -29,6 +29,7 @@ TASKS: Registry[type[Task]] = Registry(
         "segmentation": "mpidl.task.classification:Segmentation",
         "rollout": "mpidl.task.rollout:Rollout",
         "language_model": "mpidl.task.language_model:LanguageModel",
+        "custom_loss": "mpidl.task.custom_loss:CustomLossTask",
         "custom": "mpidl.task.custom:CustomTask",
     },
 )
@@ -40,7 +41,8 @@ class TaskConfig(Choice, frozen=True):
     Attributes:
         name: The task. "auto" infers it: classification for one class per sample, regression for
             floating-point labels, segmentation for one class per pixel, language_model for tokens
-            without a label, and custom for a module with `training_step`.
+            without a label, custom_loss for a module with a custom loss if no output fits the
+            label, and custom for a module with `training_step`.
         distill: Knowledge distillation from a trained teacher model; see docs/reference/models.md.
         best: Validation metric, or "loss", that selects `best.h5` and drives early stopping
             (`train.patience`). "auto" uses the task's default (docs/reference/models.md), but
@@ -57,7 +59,8 @@ class TaskConfig(Choice, frozen=True):
             is beaten. A custom model adds its initial outputs, so it has no such checkpoint.
         prediction: The output that metrics and baselines score, if a module with a custom loss has
             multiple outputs, such as a mean and a variance: a position in a tuple, a key of a dict,
-            or a column of a single tensor (docs/reference/pytorch.md#several-outputs).
+            or a column of a single tensor (docs/reference/pytorch.md#several-outputs). "logit" or
+            "probability" declares a single output to be a classifier of two classes.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS
@@ -86,6 +89,8 @@ class TaskConfig(Choice, frozen=True):
             super()._unused(key, value, name, place, known)
 
     def _options_for(self, task: str) -> Section:
+        if task == CUSTOM_LOSS != self.name:
+            return TASKS[task].Options()
         if self.name != AUTO or (task == "regression" and self._has_open_options):
             return self.options
         return TASKS[task].Options()
@@ -114,6 +119,8 @@ class TaskConfig(Choice, frozen=True):
 def _decide(loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]) -> str:
     if not labels:
         return "language_model"
+    if loss == "bce" and all(f.classes in (1, 2) and len(f.shape) < 2 for f in labels.values()):
+        return "multilabel"
     kind = AUTO if loss == AUTO else LOSSES[loss].targets
     if kind not in ("classes", "values"):
         real = all(np.dtype(field.dtype).kind == "f" for field in labels.values())

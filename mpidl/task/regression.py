@@ -39,6 +39,8 @@ from mpidl.task.spec import (
 )
 from mpidl.task.variables import TargetVariable, VariableErrors
 
+ONE_LOGIT = '; for a module with one logit, set only loss.name = "torch.nn:BCEWithLogitsLoss"'
+
 
 class Regression(Task):
     """Regression of continuous targets. Several label fields are concatenated along channels.
@@ -78,6 +80,7 @@ class Regression(Task):
                         Phrase("shard_again", "shard it again"),
                         " with ",
                         Option("--real-labels"),
+                        ONE_LOGIT if field.classes == 2 else "",
                     ),
                 )
         specs = []

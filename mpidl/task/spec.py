@@ -29,7 +29,7 @@ from mpidl.data.schema.plan import (
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
-from mpidl.nn.module_interface import ModuleInterface, PackedOutputs
+from mpidl.nn.module_interface import ModuleInterface, PackedOutputs, TargetForm
 from mpidl.nn.specs import Shape as Shape
 from mpidl.task.log_scale import FittedLog, LogScale, join_logs
 from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms, fill_forward, find_imputed
@@ -41,6 +41,7 @@ OTHER_DATA = (
 )
 MAX_STORED_COORDINATE = 1 << 21  # values; each checkpoint stores the coordinates
 CUSTOM = "custom"  # the task of a module with `training_step`
+CUSTOM_LOSS = "custom_loss"  # the task of a module none of whose outputs predicts the label
 
 
 class FieldSpec(msgspec.Struct, frozen=True, dict=True):
@@ -340,6 +341,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         series_channels_first: The value of `model.series_channels_first`, if it is true.
         has_former_plan: True if a release up to 0.9.0 has read the training files.
         interface: How a PyTorch module is called, unless it follows mpidl's convention.
+        target_form: What a custom loss gets. If unset, floats have the shape of a single output.
     """
 
     task: str
@@ -357,6 +359,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     series_channels_first: bool | UnsetType = UNSET
     has_former_plan: bool | UnsetType = UNSET
     interface: ModuleInterface | UnsetType = UNSET
+    target_form: TargetForm | UnsetType = UNSET
 
     @property
     def packed(self) -> PackedOutputs | None:
@@ -504,6 +507,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             spans_long_steps=other.spans_long_steps,
             step_data=other.step_data,
             has_former_plan=other.has_former_plan,
+            target_form=other.target_form,  # it follows the code of the loss
             # How the dry run has succeeded may depend on the release and on the micro-batch size.
             interface=other.interface if self.packed == other.packed else self.interface,
         )

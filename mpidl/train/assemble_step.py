@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.config.defaults import has_default
 from mpidl.data import Reader
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
@@ -19,11 +20,14 @@ from mpidl.modeling.build import (
 from mpidl.modeling.custom_loss import (
     choose_trial_rows,
     describe_split,
+    has_own_loss,
     loss_of_model,
     read_trial_samples,
+    record_loss_trial,
 )
 from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.module_search import warn_of_ignored_outputs
+from mpidl.modeling.module_search import PACKING_TASKS, warn_of_ignored_outputs
+from mpidl.modeling.prediction import doubt_pairing
 from mpidl.modeling.preprocessing_notes import doubt_logits, warn_of_bounds
 from mpidl.nn import Forward, Loss
 from mpidl.optim import Optimizer
@@ -41,6 +45,7 @@ from mpidl.train.step.engine import StepOptions, StepParts, TrainingStep
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
+    from mpidl.nn.torch.loss import TorchLoss
     from mpidl.parallel.ranks import Division
     from mpidl.train.feed.teacher import Teacher
     from mpidl.train.optimization.module_optimizers import ModuleOptimizers
@@ -180,9 +185,17 @@ def _build_loss(
     with context.fail_together("trying the loss"):
         samples = read_trial_samples(reader, task, shape) if is_read else None
         example = getattr(model.layers[0], "example_outputs", None)
+        torch_loss = cast("TorchLoss", loss) if has_own_loss(config.loss) else None
+        if torch_loss and task.spec.task in PACKING_TASKS:
+            is_stored = has_default(config.defaults, "stored_targets")
+            torch_loss.form_rule = "stored" if is_stored else "former"
         try_loss(loss, task, shape, reader.fields, samples, example)
+    if torch_loss:
+        task.spec = inputs.spec = record_loss_trial(task.spec, torch_loss)
     if context.is_root:
         warn_of_ignored_outputs(model, loss)
+        if warning := doubt_pairing(task, config.task.prediction):
+            logger.warning(warning)
     if loss.is_own and task.spec.target.weights:
         logger.info("data.spatial_weights applies to the metrics, but not to a custom loss")
     if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):

@@ -54,11 +54,11 @@ def read_frame(
     try:
         source = read_table(FrameTable(frame), roles, "x")
     except DataError as error:
-        if "--read " not in error.remedy:
+        if not error.column:
             raise
         remedy = (
-            "change these cells in the DataFrame, or pass it as a Parquet file with the reading "
-            f'option, as in reading={{"read": "COLUMN=KIND"}} ({error.remedy})'
+            f"{error.remedy}. A DataFrame takes no reading options: change this column, or pass "
+            'a Parquet file, as in reading={"read": "COLUMN=KIND"}'
         )
         raise error.replace(remedy=remedy) from None
     arrays = source.read(0, source.samples)

@@ -58,7 +58,8 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
         fresh.has_weights = loss.has_weights
         fresh.transposes_series = getattr(loss, "transposes_series", False)
         fresh.packed = getattr(loss, "packed", None)
-        return CustomCriterion(fresh)
+        fresh.target_form = getattr(loss, "target_form", None)
+        return CustomCriterion(fresh, getattr(loss, "form_warning", ""))
     if name == "cross_entropy":
         return partial(_cross_entropy, loss)
     if name == "relative_l2":
@@ -67,30 +68,38 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
 
 
 class CustomCriterion:
-    """Calls the user's loss with targets in PyTorch's layout."""
+    """Calls the user's loss with targets in PyTorch's layout.
 
-    def __init__(self, loss: Any) -> None:
+    Attributes:
+        form_warning: See `TorchLoss`.
+    """
+
+    def __init__(self, loss: Any, form_warning: str) -> None:
+        self.form_warning = form_warning
         self._loss = loss
         self.parameters = {OF_LOSS + name: tensor for name, tensor in loss.trained.items()}
 
     def __call__(self, outputs: Any, targets: Any) -> Any:
         """Return the loss of a batch."""
-        result = self._loss.call_function(outputs, _arrange(targets, outputs))
+        result = self._loss.call_function(outputs, self._arrange(targets, outputs))
         if isinstance(result, tuple):
             result = result[0] / (float(result[1]) or math.inf)
         return torch.as_tensor(result).reshape(())
 
     def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float) -> bool:
         """Return whether splitting this batch into micro-batches changes its loss."""
-        return bool(self._loss.differs_in_parts(outputs, _arrange(targets, outputs), tolerance))
+        return bool(
+            self._loss.differs_in_parts(outputs, self._arrange(targets, outputs), tolerance)
+        )
 
-
-def _arrange(targets: Any, outputs: Any) -> Any:
-    if not targets.is_floating_point():
-        return targets
-    shape = to_channels_last(outputs).shape
-    is_alike = squeeze(shape) == squeeze(targets.shape)
-    return channels_second(targets.reshape(shape) if is_alike else targets)
+    def _arrange(self, targets: torch.Tensor, outputs: torch.Tensor) -> torch.Tensor:
+        if not targets.is_floating_point():
+            return targets
+        shape = to_channels_last(outputs).shape
+        is_alike = squeeze(shape) == squeeze(targets.shape)
+        if is_alike and not (self._loss.target_form or self._loss.packed):
+            targets = targets.reshape(shape)
+        return channels_second(targets)
 
 
 def _cross_entropy(loss: Any, outputs: Any, targets: Any) -> Any:

@@ -36,7 +36,7 @@ def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | 
     with FixedRandomness():  # constant, because the parts of the loss do not name their samples
         is_custom = half and isinstance(criterion, CustomCriterion)
         if is_custom and criterion.differs_in_parts(outputs, targets, tolerance):
-            return Cause.of("loss")
+            return Cause.of("targets" if criterion.form_warning else "loss")
     if changed or differ(repeated, outputs):
         return Cause.of("state", f" ({changed.tensor})" if changed else "")
     if half and differ(torch.cat(list(map(forward, modules[1:], parts))), outputs):

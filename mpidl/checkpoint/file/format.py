@@ -299,6 +299,11 @@ def _has_axes_or_file_options(spec: InputSpec) -> bool:
     return any(field.axes for field in (*spec.features, *spec.target.fields))
 
 
+def _has_loss_facts(spec: InputSpec) -> bool:
+    packed = spec.packed
+    return bool(spec.target_form or (packed and (packed.index is None or packed.link)))
+
+
 def _has_custom_code(config: Settings) -> bool:
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
     has_dataset_object = str(config.get("data", {}).get("train")).startswith("<")
@@ -307,7 +312,7 @@ def _has_custom_code(config: Settings) -> bool:
 
 # Never change the entry of a release.
 FEATURES = {
-    VERSION: VersionFeatures("0.14", ("train.validate_epochs",)),
+    VERSION: VersionFeatures("0.14", ("train.validate_epochs",), in_inputs=_has_loss_facts),
     LOG_VERSION: VersionFeatures(
         "0.13",
         ("data.log", "task.prediction"),

@@ -31,7 +31,7 @@ from mpidl.data.custom.seeding import (
     stream_seed,
 )
 from mpidl.data.schema.ranges import Indices
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, Reason, with_reason
 from mpidl.extras import load_extra
 from mpidl.files.outages import (
     retry_io,
@@ -290,7 +290,8 @@ class CustomDataset:
             return retry_io(partial(read_sample, self.samples, index, seed, self._owned, reseed))
         except (Exception, SystemExit) as error:
             what = f"sample {index} of {self.name} cannot be read"
-            raise user_code_error(what, error, self.setting) from error
+            failure = user_code_error(what, error, self.setting)
+            raise with_reason(Reason.BAD_SAMPLE, failure) from error
 
     def _measure(self) -> int:
         samples = self.samples

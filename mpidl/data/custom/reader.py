@@ -19,7 +19,7 @@ from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import new_manifest
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import DataError
+from mpidl.errors import DataError, Reason, with_reason
 
 PREFETCH = 2  # jobs for each worker
 Stack = Callable[[list[Any], list[int]], Arrays]  # samples, indices -> "feature" and "label"
@@ -150,12 +150,13 @@ class CustomReader(Reader):
             fits = array is not None and np.can_cast(array.dtype, field.dtype, "same_kind")
             if array is None or not fits or array.shape[1:] != field.shape:
                 actual = "none" if array is None else f"{array.dtype} of shape {array.shape[1:]}"
-                raise DataError(
+                error = DataError(
                     f"{name!r} of {self.dataset.name} must be {field.dtype} of shape "
                     f"{field.shape}, but sample {indices[0]} and its batch have {actual}",
                     setting=self.dataset.setting,
                     remedy="return samples of one shape and dtype, or define training_step",
                 )
+                raise with_reason(Reason.BAD_SAMPLE, error)
             fields[name] = np.ascontiguousarray(array, field.dtype)
         return fields
 

@@ -74,7 +74,7 @@ from mpidl.data.sources.source import (
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
-from mpidl.errors import DataError
+from mpidl.errors import DataError, Reason, find_reason
 from mpidl.files import reading
 
 
@@ -205,7 +205,7 @@ class Hdf5Importer(Importer):
 
 def _are_transposed(paths: Sequence[Path], roles: Roles, error: DataError) -> bool:
     """Return whether `error` may be due to files with their dimensions in different orders."""
-    if roles.by_position or error.what.startswith("has no dataset"):
+    if roles.by_position or find_reason(error) == Reason.NO_DATASET:
         return False  # files with different variables are opened apart, and merged
     orders: dict[tuple[str, frozenset[str]], tuple[str, ...]] = {}
     for path in paths:

@@ -54,7 +54,7 @@ from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import fill_value_of, h5py, kind_of, open_file, trusted_dataset
-from mpidl.errors import DataError
+from mpidl.errors import DataError, Reason, find_reason
 from mpidl.files import reading
 from mpidl.messages import list_names
 
@@ -197,7 +197,7 @@ class Hdf5Samples:
             try:
                 dataset = trusted_dataset(file, inner, path, records=True)
             except DataError as error:
-                if not error.what.startswith("has no dataset"):
+                if find_reason(error) != Reason.NO_DATASET:
                     raise
                 raise error.replace(remedy=self._remedy_for_missing(name)) from None
             if reason := self._unusable(dataset):

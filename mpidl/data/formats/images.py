@@ -58,8 +58,8 @@ class ImagesImporter(Importer):
     """Imports images from one subfolder per class. Classes are numbered in alphabetical order.
 
     Images in nested folders belong to the enclosing class folder. Hidden files and folders are
-    skipped. Images that are read for a trained model need no class: they may be directly in the top
-    folder, or be listed as paths.
+    skipped. If all images are directly in the top folder, they have no label. Images for a trained
+    model may also be listed as paths.
     """
 
     INPUT = "a folder that has a folder of images for each class, or TIFF stacks (needs Pillow)"
@@ -96,7 +96,11 @@ class ImagesImporter(Importer):
 
 
 def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
-    """Return the images in one subfolder per class. If `trained`, images may lack a class."""
+    """Return the images in one subfolder per class, or all images if there is no such subfolder.
+
+    Args:
+        trained: Images in the top folder show that its subfolders are no classes.
+    """
     left_out = SkippedFiles()
     names: dict[str, list[Path]] = {}
     with reading(folder):
@@ -119,7 +123,8 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
         for path in find_images(each, left_out)
     ]
     labeled = bool(files)
-    if trained and not labeled:
+    if not labeled and (trained or left_out.loose):
+        left_out.loose = []
         files = [(path, 0) for path in find_images(folder, left_out)]
     if not files:
         reject_recipe_format(folder)
@@ -133,11 +138,17 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
                 "read each image and its label",
             ),
         )
-    if not trained:
+    if labeled and not trained:
         _check_classes(classes, folder)
     keys = [str(path.relative_to(folder)) for path, _ in files]
     source = _source(files, keys, reader, classes if labeled else None)
-    return replace(source, notes=(*left_out.notes(), *source.notes))
+    notes = [*left_out.notes(), *source.notes]
+    if not (labeled or trained):
+        notes.append(
+            "the images get no label; for classes, arrange them as folder/class/image.png, or read "
+            "each image and its label in a function for --open"
+        )
+    return replace(source, notes=tuple(notes))
 
 
 def _name_files(folder: Path) -> str:

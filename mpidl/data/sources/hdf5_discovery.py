@@ -39,7 +39,7 @@ from mpidl.data.storage.hdf5 import (
     stored_dtype,
     trusted_dataset,
 )
-from mpidl.errors import DataError, nearest, os_words
+from mpidl.errors import DataError, Reason, nearest, os_words, with_reason
 from mpidl.files import reading
 from mpidl.messages import MessageText, Option, list_names
 
@@ -405,12 +405,13 @@ def choose_datasets(
             )
         if not fitting:
             why = f": {left_out[path]}" if path in left_out else ""
-            raise DataError(
+            error = DataError(
                 f"has no dataset {name!r} that can be a field{why}",
                 file=file,
                 column=name,
                 remedy=or_opener(nearest(name, usable) if usable else _LOOK, "compute it"),
             )
+            raise with_reason(Reason.NO_DATASET, error)
         chosen[fitting[0]] = usable[fitting[0]]
     return chosen
 

@@ -22,6 +22,7 @@ from mpidl.nn.layers.skip_path import SkipArrays
 from mpidl.task import Task
 from mpidl.task.classification import Classification, Multilabel
 from mpidl.task.columns import number_values
+from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.regression import Regression
 
 Positions = NDArray[np.int64]
@@ -123,6 +124,7 @@ class DenseChain:
 
 _RESULTS: dict[type[Task], Literal["values", "softmax", "sigmoid"]] = {
     Regression: "values",
+    CustomLossTask: "values",
     Classification: "softmax",
     Multilabel: "sigmoid",
 }
@@ -228,6 +230,8 @@ def _find_center(scale: Scale, dtype: np.dtype[np.generic]) -> ArrayLike:
 
 def _describe_outputs(task: Task, count: int) -> ChainOutputs:
     position = np.arange(count)
+    if isinstance(task, CustomLossTask):
+        return ChainOutputs(position, np.zeros(count), np.ones(count))
     if not isinstance(task, Regression):
         return ChainOutputs(position)
     label, *others = task.spec.target.fields

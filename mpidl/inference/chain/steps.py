@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl import nn
 from mpidl.backend.contract.basic import Nonlinearity
+from mpidl.nn.module_interface import Link
 
 Floats = NDArray[np.floating]
 MAX_PARAMETERS = 2_000_000  # of a C file, for which a compiler needs seconds and hundreds of MB
@@ -66,6 +67,15 @@ def list_steps(model: nn.Model, *, folds: bool, gives_logits: bool = False) -> l
     if leading:
         steps[:1] = _fold_rearrangement(model, leading[-1], steps[0])
     return steps
+
+
+def with_both_logits(steps: list[ChainStep], link: Link, dtype: np.dtype) -> list[ChainStep]:
+    """Return the steps of a classifier with one output, which then give the logits (0, z)."""
+    if link == "probability":
+        if not (isinstance(steps[-1], str) and steps[-1] == "sigmoid"):
+            raise NotAChainError("its probability does not come from a final sigmoid")
+        steps = steps[:-1]
+    return [*steps, MatmulStep(np.array([[0, 1]], dtype), None)]
 
 
 def _unnest(layers: Iterable[nn.Layer]) -> Iterator[nn.Layer]:

@@ -17,12 +17,27 @@ from mpidl.inference.results.layout import LENGTHS, OFFSETS, SIZES, PredictionLa
 from mpidl.inference.results.sealed_store import HEADER, SEALS
 from mpidl.inference.results.store import BOUNDS, CLASS_NAMES, DONE, PLACES, SUMS
 from mpidl.inference.runner import DEFINE, OutputColumn, output_error
+from mpidl.task.classification import softmax
 
 RESERVED = frozenset({SAMPLE, BOUNDS, DONE, SUMS, PLACES, SEALS, HEADER, CLASS_NAMES, "", "."})
 
 
 def _is_text(output: Any) -> bool:
     return isinstance(output, list) and bool(output) and all(isinstance(s, str) for s in output)
+
+
+def classify_logits(output: OutputColumn, samples: int) -> dict[str, OutputColumn]:
+    """Return the labels and probabilities for logits (n, classes, ...), or for one logit.
+
+    The probabilities have their classes last, like those of a run.
+    """
+    if isinstance(output, list) or output.dtype.kind != "f":
+        return {}
+    logits = output.reshape(samples, -1) if output.ndim < 2 else np.moveaxis(output, 1, -1)
+    if logits.shape[-1] == 1:
+        logits = np.concatenate([np.zeros_like(logits), logits], axis=-1)
+    probability = softmax(logits)
+    return {"label": probability.argmax(-1), "probability": probability}
 
 
 def has_rows(batched: NDArray[Any], samples: int, singles: Sequence[NDArray[Any]]) -> bool:

@@ -21,8 +21,10 @@ from mpidl.inference.export.transforms import (
     convert_log,
     convert_table,
 )
+from mpidl.nn.module_interface import LEAST_PROBABILITY, PackedOutputs
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel, Segmentation
+from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.language_model import LanguageModel
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import GridField, Rollout, join_scales
@@ -66,12 +68,38 @@ def convert_predictions(graph: OperatorGraph, task: Task, outputs: Value) -> Pre
     """Add the task's postprocessing and return its predictions by name."""
     graph.scope = "predictions"
     if packed := task.spec.packed:
-        places = task._select_prediction(np.arange(outputs.shape[0])[None]).reshape(-1)
-        name = graph.node("Gather", [outputs.name, graph.typed_constant(places, np.int64)], axis=1)
-        outputs = graph.as_samples(Value(name, places.shape), packed.prediction_shape)
+        if packed.index is None:
+            dtype = graph.data_dtype
+            places = task.predictions(np.arange(outputs.shape[0])[None])
+            return {
+                name: (graph.as_dtype(_gather(graph, outputs, each[0]), dtype), dtype)
+                for name, each in places.items()
+            }
+        outputs = _select(graph, outputs, packed)
     convert, names = _converter(PREDICTORS, task)
     predictions: Predictions = convert(graph, task, outputs)
     return {name: predictions[name] for name in names}
+
+
+def _gather(graph: OperatorGraph, rows: Value, places: np.ndarray) -> Value:
+    """Return these places of each packed row, as a sample with the shape of `places`."""
+    indices = graph.typed_constant(places.ravel(), np.int64)
+    name = graph.node("Gather", [rows.name, indices], axis=1)
+    return graph.as_samples(Value(name, (places.size,)), places.shape)
+
+
+def _select(graph: OperatorGraph, rows: Value, packed: PackedOutputs) -> Value:
+    """Repeat `PackedOutputs.select`, up to a constant in each pair of logits."""
+    places = packed.locate()
+    if not packed.link:
+        return _gather(graph, rows, places.reshape(packed.prediction_shape))
+    twice = _gather(graph, rows, places.repeat(2).reshape(packed.prediction_shape))
+    x = graph.cast(twice.name, np.float32)
+    x = graph.combine("Mul", x, [-0.5, 0.5] if packed.link == "logit" else [-1, 1], np.float32)
+    if packed.link == "probability":
+        x = graph.combine("Add", x, [1, 0], np.float32)
+        x = graph.node("Log", [graph.combine("Max", x, LEAST_PROBABILITY, np.float32)])
+    return Value(x, twice.shape)
 
 
 def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
@@ -319,6 +347,7 @@ def _frame(graph: OperatorGraph, task: Rollout, outputs: Value) -> Predictions:
 
 INPUTS: dict[type[Task], Any] = {
     Classification: _fields,
+    CustomLossTask: _fields,
     LanguageModel: _tokens,
     Multilabel: _fields,
     Regression: _fields,

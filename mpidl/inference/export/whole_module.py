@@ -29,6 +29,7 @@ from mpidl.nn.specs import has_channels_second
 from mpidl.nn.torch.tensors import Arguments
 from mpidl.task import Task
 from mpidl.task.columns import describe_columns
+from mpidl.task.custom_loss import CustomLossTask
 
 NETWORK = "network"
 _CAST_TO_NETWORK = """\
@@ -51,6 +52,7 @@ _OPERATORS: dict[str, Callable[..., Proxy]] = {
     "Gather": lambda x, indices, axis: x.index_select(axis, indices),
     "Greater": torch.gt,
     "IsNaN": torch.isnan,
+    "Log": torch.log,
     "MatMul": lambda x, weights: (x.type_as(weights) @ weights).type_as(x),
     "Max": torch.maximum,
     "Min": torch.minimum,
@@ -232,6 +234,8 @@ def build_whole_module(model: Model, task: Task) -> torch.nn.Module:
         outputs = graph.call_network(model, x)
     predictions = convert_predictions(graph, task, outputs)
     prediction = predictions.get("value") or predictions.get("probability")
+    if isinstance(task, CustomLossTask) and len(predictions) == 1:
+        (prediction,) = predictions.values()
     module = graph.finish(prediction[0] if prediction else graph.as_dtype(outputs, np.float32))
     for side, columns in describe_columns(task.spec).items():
         vars(module)[side] = [column["name"] for column in columns]

@@ -41,7 +41,7 @@ from mpidl.data.volumes import (
     read_dense,
     with_shapes,
 )
-from mpidl.errors import DataError, MpidlError
+from mpidl.errors import DataError, MpidlError, Reason, with_reason
 from mpidl.files import reading
 from mpidl.inference.inputs.axes_up_to_0_8 import settle_axis_order
 from mpidl.inference.inputs.columns import lacks_target_columns, regroup_columns
@@ -331,12 +331,13 @@ class RawSamples:
                 raise in_table
             place = np.unravel_index(int(bad.argmax()), bad.shape)
             number = self.source.number(low + int(place[0]))
-            raise DataError(
+            error = DataError(
                 f"sample {number} has {name!r} = {array[place]}, but values {rule}",
                 file=self._where,
                 column=name,
                 remedy="correct the file, or leave this sample out",
             )
+            raise with_reason(Reason.BAD_SAMPLE, error)
 
     def close(self) -> None:
         """Do nothing: the importers close their own files."""

@@ -57,7 +57,7 @@ from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
-from mpidl.modeling.module_search import describe_output_units
+from mpidl.modeling.prediction import describe_output_units
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
 from mpidl.task.spec import StepData

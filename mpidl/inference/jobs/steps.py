@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from mpidl.data.custom.dropping import unmarked
 from mpidl.data.custom.hashes import digest_batch
 from mpidl.errors import MpidlError
-from mpidl.inference.custom.predictions import OutputForms
+from mpidl.inference.custom.predictions import OutputForms, classify_logits
 from mpidl.inference.inputs.ids import SAMPLE, Columns
 from mpidl.inference.jobs.work import (
     ChunkWork,
@@ -27,6 +27,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
+from mpidl.inference.runner import VALUE
 from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.build import step_layer
 from mpidl.modeling.custom.evaluate import EvaluationPlan, LocalEvaluation
@@ -76,7 +77,8 @@ class StepWork(_BatchWork):
     Args:
         data: Fingerprint of the data.
         where: The name of the data in messages.
-        wanted: Names of the outputs to keep; empty for all.
+        wanted: Names of the outputs to keep; empty for all. "label" and "probability" declare a
+            single output to be logits.
         ids: Returns the index and id columns of samples, if they have ids.
     """
 
@@ -91,6 +93,7 @@ class StepWork(_BatchWork):
     ) -> None:
         self.predictor, self._source, self._where = predictor, source, where
         self._ids = ids or (lambda rows: {SAMPLE: np.array(rows, np.int64)})
+        self._wants_classes = "label" in wanted or "probability" in wanted
         self.grids = source.grids
         self._output_grids = OutputGrids(predictor.task, self.grids)
         self.forms = forms = OutputForms(predictor, partial(self._run, {}), len(source), wanted)
@@ -104,7 +107,10 @@ class StepWork(_BatchWork):
         return [rows[low : low + self.forms.batch] for low in range(0, len(rows), self.forms.batch)]
 
     def _run(self, digests: Digests, rows: range) -> dict[str, Any]:
-        return self.predictor.predict_batch(unmarked(self._read_batch(digests, rows)), rows)
+        outputs = self.predictor.predict_batch(unmarked(self._read_batch(digests, rows)), rows)
+        if self._wants_classes and outputs.keys() == {VALUE}:
+            return outputs | classify_logits(outputs[VALUE], len(rows))
+        return outputs
 
     def compute(self, rows: range, inputs: Digests) -> Iterator[Computed | Failed]:
         self._source.prefetch(self._cut(rows))

@@ -17,7 +17,15 @@ from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.sources.layout.places import MovingCoordinate
-from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError, UnreadableError
+from mpidl.errors import (
+    BackendError,
+    MpidlError,
+    RankLostError,
+    Reason,
+    SecurityError,
+    UnreadableError,
+    find_reason,
+)
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.begun import BegunJob
@@ -69,7 +77,7 @@ class Failed:
     def of_sample(cls, row: int, error: MpidlError, where: str) -> Failed:
         """Name a sample of arrays or of a dataset by its index."""
         record = BadRecord(row, None, error.file or where, None, str(error.what))
-        if "sample " not in error.what:
+        if find_reason(error) != Reason.BAD_SAMPLE:
             error = error.replace(what=f"sample {row} of {where}: {error.what}")
         return cls(row, record, error)
 

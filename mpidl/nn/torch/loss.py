@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import DTypeLike, NDArray
+from torch import Tensor
 from torch.autograd.graph import Node
 
 from mpidl.backend import Array, Ops, accumulator
@@ -20,7 +22,7 @@ from mpidl.messages import list_names
 from mpidl.nn.frozen import LOSS
 from mpidl.nn.layer import Backward, Layer, Runtime, ShapePreserving
 from mpidl.nn.losses.base import Loss, LossResult, squeeze
-from mpidl.nn.module_interface import OR_STEP, PackedOutputs
+from mpidl.nn.module_interface import OR_STEP, PackedOutputs, TargetForm
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
@@ -31,6 +33,16 @@ from mpidl.nn.torch.snapshot.walk import display_name
 from mpidl.nn.torch.state import stored
 from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import SUM, TorchReductions, divide_or_zero, to_number
+from mpidl.nn.torch.target_forms import (
+    BroadcastWatcher,
+    FormRule,
+    FormTrial,
+    apply_form,
+    choose_form,
+    describe_form,
+    doubt_form,
+    list_forms,
+)
 from mpidl.nn.torch.tensors import contiguous_copy, to_array, to_tensor, transpose_series
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
@@ -66,6 +78,10 @@ class TorchLoss(Loss, PythonState):
     Attributes:
         trained: The trainable parameters of a loss that is a module, by name.
         ignored_outputs: The positions of the packed outputs that had no effect in the trial.
+        form_rule: If it is set, the trial may change `target_form`.
+        target_form: See `InputSpec`.
+        form_note: States the shapes, if the trial has set `target_form`.
+        form_warning: Not empty if the loss seems to be written for another form.
     """
 
     targets = "values"  # unused: any kind of targets is accepted
@@ -73,6 +89,10 @@ class TorchLoss(Loss, PythonState):
     is_own = True
     transposes_series = False  # see `Arguments`
     packed: PackedOutputs | None = None
+    form_rule: FormRule | None = None
+    target_form: TargetForm | None = None
+    form_note = ""
+    form_warning = ""
 
     def __init__(
         self,
@@ -118,7 +138,7 @@ class TorchLoss(Loss, PythonState):
         self.is_reproducible = not self._attributes.unstable
         trial._is_trial, trial.has_weights = True, self.has_weights
         trial.transposes_series = self.transposes_series
-        trial.packed = self.packed
+        trial.packed, trial.form_rule = self.packed, self.form_rule
         try:
             call(trial)
         except MpidlError as error:
@@ -129,6 +149,8 @@ class TorchLoss(Loss, PythonState):
         self._intercepts, self._unit = trial._intercepts, trial._unit
         self.depends_on_split = trial.depends_on_split
         self.ignored_outputs = trial.ignored_outputs
+        self.target_form = trial.target_form
+        self.form_note, self.form_warning = trial.form_note, trial.form_warning
         self._attributes.restore((), self._stored)  # of an object from the user's file
 
     def export_state(self) -> Export:
@@ -163,13 +185,12 @@ class TorchLoss(Loss, PythonState):
         positions = math.prod(prediction.shape[1 : -1 if classes else None])
         if not samples:
             return LossResult(xp.zeros_like(outputs), 0, xp.zeros(0, outputs.dtype))
-        if not (classes or self.packed) and squeeze(outputs.shape) == squeeze(targets.shape):
-            targets = targets.reshape(outputs.shape)  # (n,) and (n, 1) would give (n, n)
         self.has_trained = True
         with self._device.working(), self._layer.computing() if self._layer else nullcontext():
-            x, y = to_tensor(outputs, self._device).detach(), to_tensor(targets, self._device)
+            x = to_tensor(outputs, self._device).detach()
             if self._is_trial:
-                self._examine(x.requires_grad_(), y)
+                self._examine_forms(x.requires_grad_(), targets, outputs.shape)
+            y = to_tensor(self.shape_targets(targets, outputs.shape), self._device)
             with self._user_code(x.requires_grad_(), y):
                 unread = self._device.kind if self.ops.name == "torch" else ""
                 value, factor, count = self._reduce(x, y, unread)
@@ -188,6 +209,12 @@ class TorchLoss(Loss, PythonState):
         correct = _correct(prediction, targets) if classes else None
         weight = None if count is None else count * positions
         return LossResult(gradient, samples, rows, positions, correct, weight=weight)
+
+    def shape_targets(self, targets: Array, outputs: Shape) -> Array:
+        """Without a `target_form`, give float targets the shape of a batch of single outputs."""
+        if self.target_form or self.packed or targets.dtype.kind != "f":
+            return targets
+        return targets.reshape(outputs) if squeeze(outputs) == squeeze(targets.shape) else targets
 
     def extend_graph(
         self, outputs: torch.Tensor, targets: torch.Tensor
@@ -233,16 +260,23 @@ class TorchLoss(Loss, PythonState):
 
     def call_function(self, outputs: torch.Tensor, targets: torch.Tensor) -> object:
         """Call the user's function, with series in the order of the module."""
+        dtype = outputs.dtype
+        outputs, targets = self._orient(outputs, targets)
+        if self.target_form:
+            targets = apply_form(self.target_form, targets, dtype)
         if self.packed:
-            if self.transposes_series:
-                targets = transpose_series(targets)
             unpacked = unpack_outputs(self.packed.structure, outputs, self._nodes)
             return self.function(unpacked, contiguous_copy(targets))
-        if self.transposes_series and outputs.dim() == 3:
-            outputs, targets = transpose_series(outputs), transpose_series(targets)
         if self._is_contiguous:
             outputs, targets = contiguous_copy(outputs), contiguous_copy(targets)
         return self.function(outputs, targets)
+
+    def _orient(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        if self.transposes_series and self.packed:
+            return outputs, transpose_series(targets)
+        if self.transposes_series and outputs.dim() == 3:
+            return transpose_series(outputs), transpose_series(targets)
+        return outputs, targets
 
     def _reduce(
         self, x: Any, targets: Any, device: str = "", *, intercepts: bool = True
@@ -270,17 +304,81 @@ class TorchLoss(Loss, PythonState):
             return _Reduced(value, 1.0, SUM)
         return _Reduced(value, count / self._unit, count / self._unit)
 
-    def _examine(self, x: Any, targets: Any) -> None:
-        """Measure the loss's count per sample, and test whether micro-batching changes the loss."""
+    def _examine_forms(self, x: Tensor, targets: Array, outputs: Shape) -> None:
+        """Set `target_form` as `form_rule` requires, and examine the loss with it."""
+        self.target_form = None
+        stored = to_tensor(targets, self._device)
+        former = to_tensor(self.shape_targets(targets, outputs), self._device)
+        prediction, oriented = self._orient(x, stored)
+        shape, packed = tuple(prediction.shape), self.packed
+        if packed:
+            shape = (len(x), *packed.structure.shapes[packed.index or 0])
+        is_new = bool(packed and (packed.link or packed.index is None))  # 0.13.0 refuses these
+        forms = list_forms(oriented, shape, may_cast=is_new)
+        if not self.form_rule or len(forms) == 1:
+            self._examine(x, former)
+            return
+        try_forms = partial(self._try_forms, x, stored, forms)
+        if self.form_rule == "former" and not is_new:
+            try:
+                # Further calls could advance a global counter of the loss, and so change the run.
+                if self._examine(x, former) or self.depends_on_split:
+                    used = self._orient(x, former)[1].shape
+                    trials = try_forms()
+                    for trial in (each for each in trials if each.shape == used):
+                        self.form_warning = doubt_form(trial, trials, is_former=True)
+                return
+            except ConfigError as error:
+                if failures.concerns_strides(error) or not try_forms():
+                    raise
+        self.target_form = forms[0]
+        if trials := try_forms():
+            chosen = choose_form(trials)
+            self.target_form = chosen.form
+            self.form_warning = doubt_form(chosen, trials, is_former=False)
+            self.form_note = describe_form(chosen, trials, tuple(oriented.shape))
+        self._examine(x, stored)
+
+    def _try_forms(self, x: Tensor, targets: Tensor, forms: list[TargetForm]) -> list[FormTrial]:
+        """Return the trial of each form on which the loss does not fail."""
+        trials, current = [], self.target_form
+        stored = self._orient(x, targets)[1].shape
+        for form in forms:
+            self.target_form = form
+            self._attributes.restore((), self._stored)
+            watcher = BroadcastWatcher(len(x))
+            try:
+                with warnings.catch_warnings(action="ignore"):  # PyTorch's, of the wrong form
+                    with self._user_code(x, targets), watcher:
+                        value, factor, _ = self._reduce(x, targets)
+                    is_mean = not (watcher.has_seen or self.differs_in_parts(x, targets))
+            except ConfigError as error:
+                if failures.concerns_strides(error) and not self._is_contiguous:
+                    raise
+                continue
+            number = float((value * factor).detach())
+            trials.append(FormTrial(form, form.shape_of(stored), number, watcher.has_seen, is_mean))
+        self._attributes.restore((), self._stored)
+        self.target_form = current
+        return trials
+
+    def _examine(self, x: Any, targets: Any) -> bool:
+        """Measure the loss's count per sample, and test whether micro-batching changes the loss.
+
+        Returns:
+            The finding of `BroadcastWatcher`.
+        """
         self._nodes = []
         with self._user_code(x, targets):
-            value, _, count = self._reduce(x, targets)
+            with BroadcastWatcher(len(x)) as watcher:
+                value, _, count = self._reduce(x, targets)
             self._reject_other_parameters(value)
         if used := set(graph_nodes([value])):
             self.ignored_outputs = [n for n, node in enumerate(self._nodes) if node not in used]
         self._unit = count / len(x) if count and count is not SUM else 1.0
         self.depends_on_split = self.differs_in_parts(x, targets)
         self._intercepts = count is not None or self.depends_on_split
+        return bool(watcher.has_seen)
 
     def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float = 1e-3) -> bool:
         """Return whether splitting this batch into micro-batches changes the loss or its gradient.

@@ -11,8 +11,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import Node
 
-from mpidl.errors import ConfigError
-from mpidl.nn.module_interface import OR_STEP, OutputStructure
+from mpidl.nn.module_interface import OutputStructure, refuse_outputs
 
 
 class OutputPacker:
@@ -46,7 +45,7 @@ class OutputPacker:
     def _check(self, actual: OutputStructure) -> None:
         self.structure = self.structure or actual
         if actual != self.structure:
-            raise _output_error(
+            raise refuse_outputs(
                 f"the module must return {self.structure} in each pass, but now returns {actual}",
                 "return the same outputs for all batches, in training and in evaluation mode",
             )
@@ -72,16 +71,12 @@ def _describe_structure(outputs: Any, samples: int) -> OutputStructure:
             actual = f"{value.dtype} of shape {tuple(value.shape)}"
         else:
             continue
-        raise _output_error(
+        raise refuse_outputs(
             "each output must be a floating-point tensor with one row per sample, but for "
             f"{samples} samples the output {name} is {actual}",
             "return such a tensor, or a tuple or a dict of them",
         )
     return describe(tuple(named), tuple(tuple(value.shape[1:]) for value in named.values()))
-
-
-def _output_error(what: str, remedy: str) -> ConfigError:
-    return ConfigError(what, setting="model.name", remedy=f"{remedy}; {OR_STEP}")
 
 
 def unpack_outputs(

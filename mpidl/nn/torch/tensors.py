@@ -77,6 +77,24 @@ def to_array(tensor: Any, device: TorchDevice = PROCESSORS) -> Array:
     return device.array(to_channels_last(tensor).contiguous())
 
 
+def _is_one_sample(batch: object) -> bool:
+    """Return whether a batch has one sample, and is not traced or compiled for any number."""
+    if type(batch) is not torch.Tensor or torch.jit.is_tracing() or torch.compiler.is_compiling():
+        return False
+    return batch.shape[0] == 1
+
+
+def _restore_batch_axis(outputs: object) -> object:
+    """Undo what a final `squeeze()` does to the outputs of one sample."""
+    if type(outputs) is tuple or type(outputs) is list:
+        return type(outputs)(map(_restore_batch_axis, outputs))
+    if type(outputs) is dict:
+        return {name: _restore_batch_axis(output) for name, output in outputs.items()}
+    if isinstance(outputs, torch.Tensor) and outputs.shape[:1] != (1,):
+        return outputs.unsqueeze(0)
+    return outputs
+
+
 FLOAT = "float"  # of the module's precision
 # The dtypes to try for each kind of field, in this order
 DTYPES = {
@@ -150,8 +168,12 @@ class Arguments:
             for name, tensor in tensors.items()
         }
 
-    def call(self, module: Any, inputs: Any) -> Any:
-        """Run a module on a tensor, or on a dictionary of the fields."""
+    def call(self, module: Any, inputs: Any, *, is_trial: bool = False) -> Any:
+        """Run a module on a tensor, or on a dictionary of the fields.
+
+        Args:
+            is_trial: It is not yet known that the module returns one row for each sample.
+        """
         if self.is_contiguous and self.fields:
             inputs = {name: contiguous_copy(inputs[name]) for name in self.fields}
         elif self.is_contiguous:
@@ -162,8 +184,10 @@ class Arguments:
             else:
                 inputs = transpose_series(inputs)
         outputs = self._pass_inputs(module, inputs)
+        first = inputs[next(iter(self.fields))] if self.fields else inputs
+        if not is_trial and _is_one_sample(first):
+            outputs = _restore_batch_axis(outputs)
         if self.packer is not None:
-            first = inputs[next(iter(self.fields))] if self.fields else inputs
             return self.packer.pack(outputs, first)
         if self.transposes_series and hasattr(outputs, "dim"):
             return transpose_series(outputs)

@@ -23,6 +23,7 @@ from mpidl.data.volumes import VaryingPatches, VolumeReader
 from mpidl.errors import ConfigError
 from mpidl.modeling.build import add_patch_shape
 from mpidl.modeling.inputs import Inputs
+from mpidl.task.spec import CUSTOM_LOSS
 from mpidl.train.feed.teacher import Teacher
 from mpidl.train.step.engine import MicroBatch
 
@@ -47,10 +48,12 @@ def augment(
         return None
     crops = f"the task {inputs.spec.task!r} uses random crops of the samples, which"
     in_forward = ", and augment in the forward pass of the module"
+    is_autoencoder = inputs.spec.task == CUSTOM_LOSS and not inputs.spec.target.fields
     for is_unsupported, subject, advice in (
         (inputs.ids, "tokens", ""),
         (inputs.spec.apart, "the model takes several separate fields, which", in_forward),
         (inputs.task.draws, crops, ""),
+        (is_autoencoder, "the inputs are the targets, which", ", and augment in a Python dataset"),
     ):
         if is_unsupported:
             remedy = f"remove the section [augment]{advice}"

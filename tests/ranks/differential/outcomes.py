@@ -10,7 +10,7 @@ import torch
 
 from mpidl.errors import MpidlError
 from mpidl.nn.torch.batch_norm import warn_once
-from tests.ranks.differential import loops, runs
+from tests.ranks.differential import loops, own_losses, runs
 from tests.ranks.differential.recipes import Recipe
 
 TOLERANCE = 1e-5  # relative to the largest element of a tensor
@@ -46,7 +46,7 @@ def run_case(recipe, context, folder):
     """Train a recipe with mpidl and with plain PyTorch, and compare the results. Collective."""
     messages = io.StringIO()
     warn_once.cache_clear()
-    train = runs.train if recipe.kind == "run" else loops.train
+    train = {"run": runs, "loop": loops, "own loss": own_losses}[recipe.kind].train
     verdict, error, detail = "equal", 0.0, ""
     try:
         with redirect_stderr(messages), warnings.catch_warnings():

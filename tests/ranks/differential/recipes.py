@@ -7,6 +7,7 @@ import numpy as np
 import torch
 
 from tests.ranks.differential import modules
+from tests.ranks.differential.own_losses import LOSS_SEEDS, draw_loss_case
 
 # (samples, global batch): even parts, uneven parts, and last batches smaller than the job
 SIZES = ((24, 12), (24, 12), (20, 10), (29, 12), (26, 12), (25, 12))
@@ -94,6 +95,8 @@ def make_fields(samples, steps=5):
 
 def draw(seed):
     """Return the recipe of a seed. Only combinations that plain PyTorch rejects are redrawn."""
+    if seed >= LOSS_SEEDS:
+        return draw_loss_case(seed)
     rng = random.Random(seed)
     while True:
         common = _draw_common(rng)

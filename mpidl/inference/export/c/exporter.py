@@ -7,7 +7,7 @@ from pathlib import Path
 from mpidl.errors import ConfigError
 from mpidl.files import writing
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
-from mpidl.inference.chain.steps import MAX_PARAMETERS, NotAChainError, list_steps
+from mpidl.inference.chain.steps import MAX_PARAMETERS, NotAChainError, list_steps, with_both_logits
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.c.names import choose_prefix
 from mpidl.inference.export.c.source import C_TYPES, MAX_STACK_BYTES, plan_stack, write_sources
@@ -74,11 +74,14 @@ def _describe(predictor: Predictor) -> DenseChain:
     )
     if count > MAX_PARAMETERS:
         raise NotAChainError(f"it has {count:,} parameters (limit: {MAX_PARAMETERS:,})")
+    packed = units.spec.packed
     if model.layers[0].kind == TORCH:
         from mpidl.inference.export.c.module import convert_for_c
 
-        model = convert_for_c(model)
+        model = convert_for_c(model, packed)
     steps = list_steps(model, folds=True, gives_logits=units.spec.task == "classification")
+    if packed and packed.link:
+        steps = with_both_logits(steps, packed.link, model.parameters.dtype)
     chain = describe_chain(units, steps)
     if (stack := plan_stack(chain)[1]) > MAX_STACK_BYTES:
         sizes = f"{stack / 1024:,.1f} KiB of stack (limit: {MAX_STACK_BYTES >> 10} KiB)"

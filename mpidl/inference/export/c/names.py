@@ -16,6 +16,7 @@ from mpidl.inference.chain.description import DenseChain
 from mpidl.inference.export.ranges import Limits
 from mpidl.task import InputSpec
 from mpidl.task.columns import name_elements, name_predicted_values
+from mpidl.task.spec import CUSTOM_LOSS
 
 MAX_PREFIX = 30
 MAX_IDENTIFIER = 63  # in Fortran
@@ -72,6 +73,8 @@ def name_output_indices(prefix: str, spec: InputSpec, chain: DenseChain) -> list
         classes = [*(target.class_names or ())]
         classes += map(str, range(len(classes), count))
         elements = [(f"{target.names}={name}", "") for name in classes[:count]]
+    elif spec.task == CUSTOM_LOSS:
+        elements = [(f"output_{index}", "") for index in range(count)]
     elif chain.result == "values":
         elements = name_predicted_values(spec)
     else:

@@ -26,6 +26,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.nn.verify.compare import FLOAT32_TOLERANCE, Batch
 from mpidl.task import Task
+from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.regression import Regression
 from mpidl.task.transforms import find_imputed
 
@@ -178,6 +179,8 @@ def _measure_log_rounding(predictor: Predictor, batch: Batch) -> float:
 
 def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
     """Return the smallest and the largest predictions for outputs with this error."""
+    if isinstance(task, CustomLossTask):
+        return [outputs - margin, outputs + margin]
     if not isinstance(task, Regression):
         probabilities = task.predictions(outputs)["probability"]
         margin += float(np.finfo(probabilities.dtype).eps)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from mpidl.errors import ConfigError, FrozenWeightsError, is_memory_error
-from mpidl.nn.module_interface import OR_STEP, TrialRequest
+from mpidl.nn.module_interface import TrialRequest, refuse_outputs
 from mpidl.nn.torch.tensors import FLOAT, Arguments
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import are_close
@@ -109,11 +109,10 @@ class TrialReview:
 
     def _check_batch_axis(self) -> None:
         if not self._is_regular(self._trial.input):
-            raise ConfigError(
+            raise refuse_outputs(
                 f"the module takes a batch, {self._input}, but with {SAMPLES + 1} samples it fails "
                 "or returns other shapes for each sample",
-                setting="model.name",
-                remedy=f"let the first axis of each output be the batch, and no other; {OR_STEP}",
+                "let the first axis of each output be the batch, and no other",
             )
 
     def _compare_scalars(self, trial: ModuleTrial) -> ModuleTrial:

@@ -1,0 +1,134 @@
+"""Finds the form of the targets for which a custom loss was written.
+
+Outputs (n, 1) and targets (n,) broadcast to (n, n) without an error, and the model then learns
+only the mean. So a loss is tried with each form, on the batch of its trial.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Literal, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from mpidl.nn.losses.base import squeeze
+from mpidl.nn.module_interface import TargetForm, format_batch_shape
+from mpidl.nn.specs import Shape
+
+# Which form a loss gets unless it needs another: that of a DataLoader, or that of 0.13.0
+FormRule: TypeAlias = Literal["stored", "former"]
+
+
+class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
+    """Notices an operation that pairs each sample's output with the targets of all samples."""
+
+    has_seen = False
+
+    def __init__(self, samples: int) -> None:
+        super().__init__()
+        self._samples = samples
+
+    def __torch_function__(
+        self,
+        func: Callable[..., object],
+        types: object,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> object:
+        result = func(*args, **(kwargs or {}))
+        pair = [each for each in args[:2] if isinstance(each, Tensor)]
+        if len(pair) == 2 and pair[0].requires_grad != pair[1].requires_grad:
+            short, long = sorted((tuple(each.shape) for each in pair), key=len)
+            if short[:1] == (self._samples,) and long == (self._samples, 1, *short[1:]):
+                is_square = getattr(result, "shape", ())[:2] == (self._samples, self._samples)
+                self.has_seen |= is_square or getattr(func, "__name__", "").endswith("_loss")
+        return result
+
+
+class FormTrial(NamedTuple):
+    """What a loss has done with one form of the targets.
+
+    Attributes:
+        shape: The shape of the batch of targets.
+        broadcasts: The finding of `BroadcastWatcher`.
+        is_mean: Whether the loss is a mean over the samples, and does not broadcast.
+    """
+
+    form: TargetForm
+    shape: Shape
+    value: float
+    broadcasts: bool
+    is_mean: bool
+
+
+def list_forms(targets: Tensor, prediction: Shape, *, may_cast: bool) -> list[TargetForm]:
+    """Return the forms that a loss may be written for, with the stored one first.
+
+    Args:
+        prediction: The shape of the batch of outputs that the loss probably compares with them.
+        may_cast: Whether integer targets may be meant as floats.
+    """
+    stored = tuple(targets.shape)
+    axes: list[tuple[int, ...] | None] = [None]
+    # These floats have been permuted, so only a single channel leaves their order certain.
+    is_permuted = targets.is_floating_point() and len(stored) > 3 and stored[1] > 1
+    if not squeeze(stored[1:]):
+        axes += [(), (1,)]
+    if squeeze(prediction[1:]) == squeeze(stored[1:]) and not is_permuted:
+        axes += [tuple(axis for axis in range(1, len(prediction)) if prediction[axis] == 1), ()]
+    casts = [False, True] if may_cast and not targets.is_floating_point() else [False]
+    forms: dict[tuple[Shape, bool], TargetForm] = {}
+    for form in (TargetForm(each, cast) for cast in casts for each in axes):
+        forms.setdefault((form.shape_of(stored), form.as_floats), form)
+    return list(forms.values())
+
+
+def apply_form(form: TargetForm, targets: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return a batch of targets in this form, given the dtype of the outputs."""
+    targets = targets.reshape(form.shape_of(targets.shape))
+    return targets.to(dtype) if form.as_floats else targets
+
+
+def choose_form(trials: Sequence[FormTrial]) -> FormTrial:
+    """Return the first form with which the loss is a mean, or else the first that works."""
+    return next((trial for trial in trials if trial.is_mean), trials[0])
+
+
+def describe_form(chosen: FormTrial, trials: Sequence[FormTrial], stored: Shape) -> str:
+    """Return a note on the form that a loss gets, and why it is not the stored one."""
+    text = f"the loss gets targets of shape {format_batch_shape(chosen.shape[1:])}"
+    if chosen.form == TargetForm():
+        return f"{text}, as from a DataLoader"
+    if chosen.form.as_floats:
+        text += " as floats"
+    problem = "is no mean over samples" if trials[0].form == TargetForm() else "fails"
+    return f"{text}, because it {problem} with the stored {format_batch_shape(stored[1:])}"
+
+
+def doubt_form(used: FormTrial, trials: Iterable[FormTrial], *, is_former: bool) -> str:
+    """Return a warning if the loss seems to be written for another form, or else ""."""
+    if used.is_mean:
+        return ""
+    others = [
+        trial
+        for trial in trials
+        if not (trial.broadcasts or math.isclose(trial.value, used.value, rel_tol=1e-6))
+        and (used.broadcasts or trial.is_mean or trial.form == TargetForm())
+    ]
+    if not others:
+        return ""
+    other = choose_form(others)
+    sizes = ", ".join(map(str, (-1, *other.shape[1:])))
+    remedy = f"begin the loss with targets = targets.reshape({sizes})"
+    if is_former and (other.is_mean or other.form == TargetForm()):
+        remedy += ', or set defaults = "0.14", and start a new run'
+    effect = "broadcasts them, and so compares each output with the targets of all samples"
+    return (
+        f"the loss gets targets of shape {format_batch_shape(used.shape[1:])}, but seems to be "
+        f"written for {format_batch_shape(other.shape[1:])}: it "
+        f"{effect if used.broadcasts or other.is_mean else 'computes another value with each'}\n"
+        f"  what to do: {remedy}"
+    )
