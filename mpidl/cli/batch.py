@@ -132,9 +132,8 @@ def run_job(
     if not result.complete:
         if is_root and not args.json:
             resume = "the same command continues" if args.out else "add --out to be able to resume"
-            text = (
-                f"stopped by a signal after {result.done:,} of {result.chunks:,} chunks; {resume}"
-            )
+            done = f"after {result.done:,} of {result.chunks:,} chunks"
+            text = f"stopped by a signal {done if result.samples else 'while reading'}; {resume}"
             print(text, file=sys.stdout if args.out else sys.stderr)
         counts = {"done": result.done, "chunks": result.chunks, "samples": result.samples}
         return result, summary | counts | {"status": STOPPED, "new_chunks": result.new_chunks}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from mpidl.cli.arguments import BackendName, Checkpoint, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
-from mpidl.comm.context import init
+from mpidl.comm.context import Context, init
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, refuse_existing
@@ -60,8 +60,9 @@ class QuantizeCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Quantize the model and compare it with the original. Collective."""
+        from mpidl.data.opener.file import find_results
+        from mpidl.inference.inputs.entrance import ModelOpener
         from mpidl.inference.predict import Predictor
-        from mpidl.inference.quantization.quantize import Recipe, measure, quantize, score
 
         context = init()
         context.on_root(lambda: _check(self), "checking the options")
@@ -71,7 +72,17 @@ class QuantizeCommand(Command, frozen=True):
         with context.fail_together("choosing the data"):
             if source.processor is not None:
                 raise _hugging_face_error(self.checkpoint)
-            folder = _choose_data(self, source)
+            name = _choose_data(self, source)
+        with ModelOpener(before.spec, context).opening([Path(name)]) as (path,):
+            return self._compare(before, source, path if find_results(path) else name, context)
+
+    def _compare(
+        self, before: Predictor, source: Predictor, folder: str | Path, context: Context
+    ) -> JsonObject:
+        """Quantize `source`, and compare the result with `before` on some data. Collective."""
+        from mpidl.inference.predict import Predictor
+        from mpidl.inference.quantization.quantize import Recipe, measure, quantize, score
+
         # Score first, so that unsuitable data fails before an existing file is replaced.
         scores = [score(before, folder, context)]
         recipe = Recipe(self.mode, self.storage, self.fold, self.prune)
@@ -128,7 +139,7 @@ def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
 
 
 def _measure_generation(
-    before: Predictor, after: Predictor, folder: str
+    before: Predictor, after: Predictor, folder: str | Path
 ) -> dict[str, tuple[float, float]]:
     """Return the perplexity and generation speed (tokens/s) of each model variant.
 

@@ -19,6 +19,7 @@ from types import FrameType
 from typing import Any, ClassVar
 
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
+_FATAL = (*SIGNALS, signal.SIGUSR2, signal.SIGHUP, signal.SIGXCPU)  # as batch systems send them
 # Each returns whether a loop of the program has been told to stop; see `has_stopped`.
 stop_checks: list[Callable[[], bool]] = []
 _is_holding = False  # whether `hold_warning` has been called
@@ -111,6 +112,36 @@ class StopRequest:
             if number == signal.SIGUSR1 and _is_holding:
                 replace_default_warning()
         self._previous_handlers = {}
+
+
+class _LastAction(StopRequest):
+    """Calls a function before a signal ends the process. Forked processes do not call it."""
+
+    def __init__(self, action: Callable[[], None]) -> None:
+        super().__init__()
+        self._action = action
+        self._pid = os.getpid()
+        if threading.current_thread() is threading.main_thread():
+            _watch_forks()
+            for number in _FATAL:
+                if signal.getsignal(number) == get_native_handler(number) == signal.SIG_DFL:
+                    self._previous_handlers[number] = signal.signal(number, self._handle)
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() == self._pid:
+            self._action()
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+
+@contextmanager
+def before_fatal_signal(action: Callable[[], None]) -> Iterator[None]:
+    """Call `action` if a signal without a handler ends the process within the block."""
+    request = _LastAction(action)
+    try:
+        yield
+    finally:
+        request.withdraw()
 
 
 def has_stopped() -> bool:

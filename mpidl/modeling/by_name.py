@@ -139,6 +139,8 @@ def count_field_samples(arrays: Arrays, fields: Sequence[FieldSpec]) -> int:
             remedy = "give all fields the same number of samples; for one sample, x[None]"
             if len(fields) > 1 and len(shape) <= min(2, len(field.shape)):
                 remedy += "; Normalization(constants=...) declares a number beside a field"
+            if has_channels_first(shape[1:], field.shape):
+                remedy = "move the channels or levels to the last axis: x.transpose(0, 2, 3, 1)"
             what = f"{field.name!r} must have the shape ({expected}), got {shape}"
             raise ShapeError(what, column=field.name, remedy=remedy)
     return count

@@ -19,7 +19,7 @@ _STANDARD_LIBRARY = (f"{PurePath(threading.__file__).parent}/", "<frozen ")
 # Threads that run these functions never make a call for which another rank waits.
 PASSIVE_FUNCTIONS = (
     "mpidl.comm.watchdog:Watchdog.run",
-    "mpidl.data.prepare.growing.stalls:StallReporter._run",
+    "mpidl.data.storage.stalls:StallReporter._run",
     "mpidl.fault.recorder:Recorder._heartbeat",
     "mpidl.files.lock:LockFile._beat",
     "mpidl.launch.observer:ScriptObserver._watch",

@@ -208,7 +208,7 @@ def _open_inputs(
     is_table = not (format or options.get("text") or options.get("template"))
     files = [*paths, *roles.label_files]
     several = _several_formats(files, importer, given) if is_table else []
-    if roles.label_files:
+    if roles.label_files and issubclass(importer, TableImporter):
         source = open_paired(several or [(importer, given)] * len(files), paths, roles, context)
     elif several:
         source = open_apart(several, paths, roles, context)

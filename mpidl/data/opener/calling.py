@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -25,14 +25,22 @@ from mpidl.data.opener.function import Opener
 from mpidl.data.opener.spool import ArraySpool, SpooledArray, open_spool
 from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.sources.source import gather_ranks, require_existing
+from mpidl.data.storage.stalls import StallReporter
+from mpidl.environment import WATCHDOG
 from mpidl.errors import DataError
 from mpidl.files import sharedfs
+from mpidl.log import logger
 from mpidl.storage import SealFor, choose_protection, current_operation, is_sealed, refuse_plain
 from mpidl.usercode.code import explain
 
 MAX_EXAMINED = 1000  # files of an input folder that are tested for encryption
 _FAILED = "failed"  # a file in the spool, which makes the other ranks skip their remaining files
 _END = object()
+_IF_SLOW = f"check the function and that file; if it takes this long, raise {WATCHDOG.name}"
+
+
+class OpeningStoppedError(Exception):
+    """A stop signal has arrived before the function has read all files."""
 
 
 class _SpooledFile(msgspec.Struct, array_like=True):
@@ -41,6 +49,7 @@ class _SpooledFile(msgspec.Struct, array_like=True):
     kind: ResultKind
     names: frozenset[str]
     results: list[list[SpooledArray]]
+    warnings: list[str]
 
 
 @contextmanager
@@ -51,6 +60,7 @@ def opening_files(
     out: Path | None = None,
     seal_for: SealFor = (),
     progress: Callable[[int], None] = lambda files: None,
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> Iterator[list[Path]]:
     """Yield an `OpenedFile` for each path, which is valid in the `with` block. Collective.
 
@@ -58,8 +68,10 @@ def opening_files(
         out: The command's output; see `open_spool`.
         seal_for: The output's recipients. If it is encrypted, the spool is encrypted too.
         progress: Called with 1 after each of this rank's files.
+        should_stop: Queried after each result.
 
     Raises:
+        OpeningStoppedError: On all ranks, if `should_stop` has made one of them skip a result.
         DataError: An input is missing or encrypted, or the function fails for it.
     """
     rank, size = (context.rank, context.size) if context else (0, 1)
@@ -70,11 +82,16 @@ def opening_files(
             _check_input(path)
     with open_spool(out, context, encrypts=bool(choose_protection(seal_for, context))) as spool:
         with together(context, f"calling {opener.plan.name}"):
-            local = _spool_files(distinct[rank::size], opener, spool, progress)
+            local = _spool_files(distinct[rank::size], opener, spool, progress, should_stop)
+        if any(gather_ranks(context, local is None, bool)):
+            raise OpeningStoppedError
         by_rank = gather_ranks(context, local, list[_SpooledFile])
         opened = {}
         with together(context, "comparing the results"):
             sharedfs.refresh(spool.folder / _FAILED)  # shows the files of other nodes
+            warnings = (text for files in by_rank for file in files for text in file.warnings)
+            for text in dict.fromkeys(warnings) if rank == 0 else ():
+                logger.warning(f"in the result of {opener.plan.name}, {text}")
             for number, path in enumerate(distinct):
                 file = by_rank[number % size][number // size]
                 _check_kind(path, opener.describe(), file.kind, by_rank[0][0].kind)
@@ -103,25 +120,42 @@ def _check_input(path: Path) -> None:
 
 
 def _spool_files(
-    paths: Sequence[Path], opener: Opener, spool: ArraySpool, progress: Callable[[int], None]
-) -> list[_SpooledFile]:
+    paths: Sequence[Path],
+    opener: Opener,
+    spool: ArraySpool,
+    progress: Callable[[int], None],
+    should_stop: Callable[[], bool],
+) -> list[_SpooledFile] | None:
+    """Return the results for this rank's files, or None after a request to stop."""
     files = []
-    for path in paths:
-        if (spool.folder / _FAILED).exists():
-            break
-        try:
-            files.append(_spool_file(path, opener, spool))
-        except Exception:
-            with suppress(OSError):
-                (spool.folder / _FAILED).touch()
-            raise
-        progress(1)
+    with closing(StallReporter(spool.rank, _IF_SLOW)) as stalls:
+        for path in paths:
+            if should_stop():
+                return None
+            if (spool.folder / _FAILED).exists():
+                break
+            try:
+                # Generators and lazy arrays still need the function's working directory.
+                with (
+                    stalls.watch(f"in {opener.plan.name} for {path}"),
+                    opener.entering_folder(path) as argument,
+                ):
+                    files.append(_spool_file(path, argument, opener, spool, should_stop))
+            except OpeningStoppedError:
+                return None
+            except Exception:
+                with suppress(OSError):
+                    (spool.folder / _FAILED).touch()
+                raise
+            progress(1)
     return files
 
 
-def _spool_file(path: Path, opener: Opener, spool: ArraySpool) -> _SpooledFile:
+def _spool_file(
+    path: Path, argument: Path, opener: Opener, spool: ArraySpool, should_stop: Callable[[], bool]
+) -> _SpooledFile:
     with _reporting_errors(path, opener):
-        returned = opener(path)
+        returned = opener(argument)
     if not isinstance(returned, Iterator):
         return _spool_result(returned, path, opener.describe(), spool)
     file = None
@@ -130,6 +164,8 @@ def _spool_file(path: Path, opener: Opener, spool: ArraySpool) -> _SpooledFile:
             value = next(returned, _END)
         if value is _END:
             break
+        if should_stop():
+            raise OpeningStoppedError
         frame = getattr(returned, "gi_frame", None)
         is_in_function = frame and frame.f_code is getattr(opener.function, "__code__", None)
         origin = opener.describe(frame.f_lineno if frame and is_in_function else None)
@@ -142,6 +178,7 @@ def _spool_file(path: Path, opener: Opener, spool: ArraySpool) -> _SpooledFile:
         if part.names != file.names:
             raise other_variables_error(path, origin, part.names, file.names, "its first result")
         file.results += part.results
+        file.warnings = list(dict.fromkeys(file.warnings + part.warnings))
     if file is None:
         what = f"{opener.describe()} has yielded no result"
         raise DataError(what, file=path, option="--open", remedy="correct it, or omit this file")
@@ -177,8 +214,9 @@ def _spool_result(value: Any, path: Path, origin: str, spool: ArraySpool) -> _Sp
             remedy='name the arrays, as in return {"x": x, "y": y} or array.to_dataset(name="u"); '
             "for several results, use yield",
         )
+    warnings: list[str] = []
     try:
-        converted = _convert(kind, value)
+        converted = _convert(kind, value, warnings.append)
     except DataError as error:
         what = f"the result of {origin} {error.what}"
         raise DataError(what, file=path, column=error.column, remedy=error.remedy) from None
@@ -209,14 +247,16 @@ def _spool_result(value: Any, path: Path, origin: str, spool: ArraySpool) -> _Sp
         what = f"the result of {origin} has no variables"
         raise DataError(what, file=path, option="--open", remedy="correct it, or omit this file")
     phases.note_progress()
-    return _SpooledFile(kind, frozenset(names), [arrays])
+    return _SpooledFile(kind, frozenset(names), [arrays], warnings)
 
 
-def _convert(kind: ResultKind, value: Any) -> Any:
+def _convert(kind: ResultKind, value: Any, warn: Callable[[str], None]) -> Any:
     if kind == "Dataset":
-        return convert_dataset(value)
+        return convert_dataset(value, warn)
     if kind == "DataFrame":
-        return convert_frame(value)
+        from mpidl.data.tables.stored import decode_pandas_categories
+
+        return decode_pandas_categories(convert_frame(value))
     return {str(name): convert_array(array, str(name)) for name, array in value.items()}
 
 

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.opener.attributes import RANGES, doubt_attributes, has_packed_range
 from mpidl.data.opener.file import ResultKind
 from mpidl.data.schema.missing import fill_masked
 from mpidl.data.sources.layout.dates import EPOCH
 from mpidl.data.sources.variables import CONVERTED, STACKED
 from mpidl.extras import load_extra
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     import pyarrow as arrow
@@ -25,7 +27,6 @@ if TYPE_CHECKING:
 
 _PACKING = ("dtype", "scale_factor", "add_offset", "_FillValue", "missing_value", "_Unsigned")
 _TIME = ("units", "calendar")
-_RANGES = ("valid_range", "valid_min", "valid_max")
 # Attributes that name other variables, and that xarray may have moved into the encoding
 _REFERENCES = ("grid_mapping", "bounds", "climatology", "cell_measures", "formula_terms")
 
@@ -47,15 +48,30 @@ def convert_array(value: object, name: str) -> NDArray[Any]:
     """
     array = np.asarray(fill_masked(value))
     if array.dtype.kind in "OT":
-        items = array.ravel().tolist()
-        if any(isinstance(item, str | bytes) for item in items):
-            items = ["" if item is None or item != item else item for item in items]
-        flat = np.array([np.nan if item is None else item for item in items])
+        flat = _convert_objects(array.ravel().tolist())
         array = flat.reshape(array.shape + flat.shape[1:])
     if array.dtype.kind in "OV":
         actual = type(array.flat[0]).__name__ if array.dtype.kind == "O" else "records"
         raise TypeError(f"{name!r} must hold numbers or strings, but holds {actual}")
     return array.astype(array.dtype.newbyteorder("="), copy=False)
+
+
+def _convert_objects(items: list[Any]) -> NDArray[Any]:
+    """Return strings, dates or numbers, also for the scalars and missing values of pandas."""
+    pandas = sys.modules.get("pandas")
+    if pandas is not None:
+        items = [None if item is pandas.NA or item is pandas.NaT else item for item in items]
+        items = [_name_interval(n) if isinstance(n, pandas.Interval) else n for n in items]
+    if any(isinstance(item, str | bytes) for item in items):
+        return np.array(["" if item is None or item != item else item for item in items])
+    if pandas is not None and any(isinstance(item, pandas.Timestamp) for item in items):
+        return np.asarray(pandas.to_datetime(items, utc=True).tz_localize(None))
+    return np.array([np.nan if item is None else item for item in items])
+
+
+def _name_interval(interval: Any) -> str:
+    # pandas converts integer ends to floats if an interval is missing.
+    return " to ".join(str(end).removesuffix(".0") for end in (interval.left, interval.right))
 
 
 def convert_frame(frame: Any) -> arrow.Table:
@@ -76,10 +92,15 @@ def convert_frame(frame: Any) -> arrow.Table:
     return frame_to_table(frame)
 
 
-def convert_dataset(dataset: Dataset) -> Dataset:
+def convert_dataset(
+    dataset: Dataset, warn: Callable[[str], None] = logger.shared_warning
+) -> Dataset:
     """Return a Dataset in memory, without indexes, and with times as numbers in CF units.
 
     The levels of a stacked index become coordinates along its dimension.
+
+    Args:
+        warn: Receives a warning for each attribute that may not fit the values.
     """
     indexes = dataset.xindexes
     stacked = [str(dim) for dim in dataset.dims if dim in indexes and indexes.is_multi(dim)]
@@ -89,7 +110,7 @@ def convert_dataset(dataset: Dataset) -> Dataset:
     variables = {}
     for name, variable in dataset.variables.items():
         if name not in stacked:
-            converted = _convert_variable(variable, str(name))
+            converted = _convert_variable(variable, str(name), warn)
             # `read_xarray_grid` gives a variable only the scalar coordinates that it lists.
             own = [n for n in listed[name] if n in dataset.coords] + unlisted
             converted.encoding["coordinates"] = " ".join(own)
@@ -120,27 +141,36 @@ def _list_coordinates(variable: Variable) -> list[str]:
     return str(variable.encoding.get("coordinates") or "").split()
 
 
-def _convert_variable(variable: Variable, name: str) -> Variable:
+def _convert_variable(variable: Variable, name: str, warn: Callable[[str], None]) -> Variable:
     import xarray
 
     dims = tuple(map(str, variable.dims))
     values = np.asarray(fill_masked(variable)) if variable.chunks else variable.to_numpy()
     moved = {key: variable.encoding[key] for key in _REFERENCES if key in variable.encoding}
     attributes = moved | variable.attrs
+    is_label = dims == (name,)
+    if values.dtype.kind == "O" and not is_label and not _has_calendar(values):
+        values = convert_array(values, name)
     if (stored := _restore_encoding(xarray.Variable(dims, values), variable.encoding)) is not None:
         values = stored.values
         attributes |= stored.attrs
-    elif values.dtype.kind in "mM" or (values.size and hasattr(values.flat[0], "calendar")):
+    elif values.dtype.kind in "mM" or _has_calendar(values):
         values, units = _encode_times(values)
         attributes |= units
-    elif values.dtype.kind == "f":
-        for key in _RANGES:  # xarray unpacks the values, but not their range of short integers
-            limits = np.asarray(attributes.get(key))
-            if limits.dtype.kind in "iu" and limits.itemsize <= 2:
-                del attributes[key]
-    elif values.dtype.kind == "O" and dims == (name,):  # labels, such as intervals
+    elif values.dtype.kind == "O":  # labels, such as intervals
         values = np.array([v if isinstance(v, bytes) else str(v) for v in values.tolist()])
+    else:
+        values = convert_array(values, name)
+        for text in doubt_attributes(name, values, attributes, variable.encoding):
+            warn(text)
+        for key in RANGES:
+            if has_packed_range(values, attributes.get(key)):
+                del attributes[key]
     return xarray.Variable(dims, convert_array(values, name), _convert_attributes(attributes))
+
+
+def _has_calendar(values: NDArray[Any]) -> bool:
+    return bool(values.size) and hasattr(values.flat[0], "calendar")
 
 
 def _restore_encoding(decoded: Variable, encoding: Mapping[str, Any]) -> Variable | None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 import inspect
 import shlex
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import chdir, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from mpidl.data.schema.plan import OpenerPlan
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.files import read_value
 from mpidl.log import logger
-from mpidl.storage import SealFor, write_output
+from mpidl.storage import SealFor, is_sealed, write_output
 from mpidl.usercode.allowed import find_approved_use, read_named, record_use
 from mpidl.usercode.code import Code
 from mpidl.usercode.copies import LARGEST_COPY
@@ -29,14 +29,27 @@ from mpidl.usercode.local import is_installed
 
 NO_OPENER = "none"  # the value of --open that reads the files directly
 COPY_FOLDER = Path("code", "open")  # in a run directory
+ARGUMENTS_FILE = "arguments.txt"  # in `COPY_FOLDER`
 
 
 @dataclass(frozen=True)
 class Opener:
-    """A loaded function, and the plan that has its arguments."""
+    """A loaded function, and the plan that has its arguments.
+
+    Attributes:
+        folder: The working directory after the function's file was executed.
+    """
 
     function: Callable[..., object]
     plan: OpenerPlan
+    folder: Path = field(default_factory=Path.cwd)
+
+    @contextmanager
+    def entering_folder(self, path: Path) -> Iterator[Path]:
+        """Yield a path that is valid in `folder`, and then restore the working directory."""
+        argument = path if self.folder == Path.cwd() else path.absolute()
+        with chdir(self.folder):
+            yield argument
 
     def __call__(self, path: Path) -> object:
         arguments = {key: read_value(text) for key, text in self.plan.arguments.items()}
@@ -92,7 +105,7 @@ class OpenerChoice:
             ConfigError: The function cannot be loaded, lacks consent, or has other parameters.
         """
         is_root = context is None or context.is_root
-        with together(context, "loading the function of --open"):
+        with together(context, "loading the function of --open"), chdir(Path.cwd()):
             if self.name or stored is None:
                 opener = self._load_named(stored, is_root=is_root)
             else:
@@ -109,12 +122,21 @@ class OpenerChoice:
             what = f"expected FILE.py:FUNCTION or MODULE:FUNCTION, got {self.name!r}"
             raise ConfigError(what, option="--open", remedy="write it as in readers.py:columns")
         code = read_named(self.name, "--open")
+        if is_sealed(code.path):
+            raise ConfigError(
+                "is encrypted, so it cannot be reviewed or executed",
+                file=code.path,
+                option="--open",
+                remedy=f"run mpidl unseal {shlex.quote(str(code.path.parent))} --out FOLDER, "
+                f"review the files, and then name FOLDER/{code.path.name}:{code.attribute}",
+            )
         if code.module and is_installed(code.path):  # a library may be upgraded
             code = Code(code.name, code.path, b"")
         imports = {file.relative: file.content for file in code.imports}
         if sum(map(len, [code.content, *imports.values()])) > LARGEST_COPY:
             what = f"must have at most {LARGEST_COPY >> 20} MiB, with the local files it imports"
             raise ConfigError(what, file=code.path, remedy="install those files as a package")
+        folder = Path.cwd()
         function = _load(code)
         arguments = dict(self.arguments)
         if stored is not None and stored.name.endswith(f":{code.attribute}"):
@@ -122,7 +144,8 @@ class OpenerChoice:
             arguments = kept | arguments
         plan = OpenerPlan(self.name, code.sha256, code.content, imports, arguments)
         if is_root:
-            record_use(code, _describe_use(plan))
+            with chdir(folder):  # the file may have changed it
+                record_use(code, _describe_use(plan))
         return Opener(function, plan)
 
 
@@ -147,11 +170,14 @@ def _recall(plan: OpenerPlan, *, warns: bool) -> Code:
     path = find_approved_use(_stored_code(plan, Path()), _describe_use(plan))
     if path is None:
         copy = f" (a run has a copy in {COPY_FOLDER})" if plan.source else ""
+        arguments = f" with the arguments {dict(plan.arguments)!a}" if plan.arguments else ""
         raise ConfigError(
-            f"the training files were read by {plan.name}, which you have not approved here",
+            f"the training files were read by {plan.name}{arguments}, which you have not approved "
+            "here",
             option="--open",
-            remedy=f"review that function{copy}, and if you trust it, name its file once, as in "
-            f"{write_options(plan)}; or read the files directly with --open {NO_OPENER}",
+            remedy=f"review that function{copy}, and if you trust it, name its file once, which "
+            f"also approves the stored arguments: {write_options(plan)}; or read the files "
+            f"directly with --open {NO_OPENER}",
         )
     code = _stored_code(plan, path)
     if warns and plan.source and _has_changed(code):
@@ -206,12 +232,13 @@ def _check_parameters(opener: Opener) -> None:
 
 
 def write_opener_copy(plan: OpenerPlan, run: Path, seal_for: SealFor) -> None:
-    """Write the function's files into a run directory, for review. mpidl never reads them."""
-    if not plan.source:
-        return
+    """Write the function's files and arguments into a run, for review. mpidl never reads them."""
     source = plan.name.rpartition(":")[0]
     main = Path(source).name if source.endswith(".py") else f"{source.replace('.', '/')}.py"
-    for name, content in {**plan.imports, main: plan.source}.items():
+    files = {**plan.imports, main: plan.source} if plan.source else {}
+    lines = (f"{key!a} = {text!a}\n" for key, text in plan.arguments.items())
+    files[ARGUMENTS_FILE] = f"The values of --arg for {plan.name!a}:\n{''.join(lines)}".encode()
+    for name, content in files.items():
         relative = Path(name)  # from a manifest, which anybody may have written
         if relative.is_absolute() or ".." in relative.parts or not name.isprintable():
             continue

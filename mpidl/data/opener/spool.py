@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.comm.nodes.handshake import confirm_shared
+from mpidl.comm.signals import before_fatal_signal
 from mpidl.data.storage.folder import create_unfinished
 from mpidl.errors import DataError
 from mpidl.files import reading, remove_tree, sharedfs, writing
@@ -49,7 +50,7 @@ class ArraySpool:
 
     def __init__(self, folder: Path, rank: int, secret: bytes) -> None:
         self.folder = folder
-        self._rank = rank
+        self.rank = rank
         self._cipher = None
         self._decrypted: dict[str, Callable[[SpooledArray], NDArray[np.uint8]]] = {}
         if secret:
@@ -63,7 +64,7 @@ class ArraySpool:
     def write(self, name: str, array: NDArray[Any]) -> SpooledArray:
         """Append an array to this rank's file."""
         content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
-        with writing(self.folder), open(self._path(self._rank), "ab") as file:
+        with writing(self.folder), open(self._path(self.rank), "ab") as file:
             file.write(bytes(-file.tell() % ALIGNMENT))
             offset = file.tell()
             if self._cipher is None:
@@ -71,8 +72,8 @@ class ArraySpool:
             else:
                 for start in range(0, len(content), CHUNK_BYTES):
                     chunk = content[start : start + CHUNK_BYTES]
-                    file.writelines(self._cipher.encrypt(chunk, f"{self._rank}:{file.tell()}"))
-        return SpooledArray(name, self._rank, offset, array.dtype.str, array.shape)
+                    file.writelines(self._cipher.encrypt(chunk, f"{self.rank}:{file.tell()}"))
+        return SpooledArray(name, self.rank, offset, array.dtype.str, array.shape)
 
     def read(self, array: SpooledArray) -> NDArray[Any]:
         """Return an array, which the caller must not modify."""
@@ -130,11 +131,13 @@ def open_spool(
 
     activity = "creating a temporary folder"
     folder, secret = context.on_root(create, activity, tuple[Path, bytes]) if context else create()
-    try:
-        with together(context, activity):
-            sharedfs.refresh(folder)
-            spool = ArraySpool(folder, rank, secret)
-        yield spool
-    finally:
-        if rank == 0:
-            remove_tree(folder)
+    # Any rank deletes it on a signal, since rank 0 may wait in MPI until it is killed.
+    with before_fatal_signal(lambda: remove_tree(folder)):
+        try:
+            with together(context, activity):
+                sharedfs.refresh(folder)
+                spool = ArraySpool(folder, rank, secret)
+            yield spool
+        finally:
+            if rank == 0:
+                remove_tree(folder)

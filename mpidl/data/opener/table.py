@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 
 import pyarrow as arrow
+import pyarrow.compute as compute
 
 from mpidl.data.opener.file import require_results
 from mpidl.data.schema.ranges import overlaps
+from mpidl.data.sources.source import name_files
 from mpidl.data.tables.stored import StoredTable
 from mpidl.errors import DataError
 
@@ -27,6 +29,7 @@ class SpooledTable(StoredTable):
         rows = []
         lengths = []
         schema = arrow.schema([])
+        extents: dict[str, list[int]] = {}
         for path in paths:
             results = require_results(path)
             for load in results.loaders:
@@ -39,9 +42,11 @@ class SpooledTable(StoredTable):
                     remedy = "convert that column with astype"
                     raise DataError(what, file=path, option="--open", remedy=remedy) from error
                 rows.append(table.num_rows)
+                for name, limits in _find_integer_limits(table):
+                    extents.setdefault(name, []).extend(limits)
             self._loaders += results.loaders
             lengths.append(sum(rows[-len(results.loaders) :]))
-        self.schema = schema
+        self.schema = _with_unsigned(schema, extents, paths)
         self.names = tuple(schema.names)
         self.lengths = lengths
         self.total = sum(rows)
@@ -63,6 +68,26 @@ def _describe_values(table: arrow.Table) -> arrow.Schema:
         field.with_type(arrow.null()) if column.null_count == len(column) else field
         for field, column in zip(table.schema, table.columns, strict=True)
     )
+
+
+def _find_integer_limits(table: arrow.Table) -> Iterator[tuple[str, Iterable[int]]]:
+    for field, column in zip(table.schema, table.columns, strict=True):
+        if arrow.types.is_integer(field.type) and column.null_count < len(column):
+            yield field.name, compute.min_max(column).as_py().values()
+
+
+def _with_unsigned(
+    schema: arrow.Schema, extents: Mapping[str, list[int]], paths: Sequence[Path]
+) -> arrow.Schema:
+    """Keep uint64 where needed. Arrow unifies it with int64 to int64, which would overflow."""
+    for place, field in enumerate(schema):
+        if field.type == arrow.int64() and max(extents.get(field.name, [0])) >= 2**63:
+            if min(extents[field.name]) < 0:
+                what = f"column {field.name!r} has negative integers, and others from 2^63 on"
+                remedy = "convert that column with astype(float), or with astype(str) for ids"
+                raise DataError(what, file=name_files(paths), column=field.name, remedy=remedy)
+            schema = schema.set(place, field.with_type(arrow.uint64()))
+    return schema
 
 
 def _copy_column(column: arrow.ChunkedArray, kind: arrow.DataType) -> arrow.Array:

@@ -322,7 +322,7 @@ class _Planner:
         cut = cut_series(
             source, windows, self.where, labels=labels, selected=choice.rows, is_kept=is_kept
         )
-        source = cut.with_notes(warn_of_windows(self.as_steps(source), cut, choice.split.column))
+        source = cut.with_notes(warn_of_windows(self.as_steps(source), cut, choice.split))
         if (earlier := self._earlier) is None or self._by_position:
             return source
         return report_step(

@@ -10,6 +10,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.data.prepare.dated import find_times, select_samples
+from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.plan_options import write_option
@@ -17,7 +18,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.layout.places import WindowPlaces, is_run_name
 from mpidl.data.sources.layout.skipped_steps import regular_interval
-from mpidl.data.sources.series_windows import count_within
+from mpidl.data.sources.series_windows import FILES_AS_SERIES, count_within
 from mpidl.data.sources.source import Source, WindowedSeries, read_keys
 from mpidl.errors import DataError
 from mpidl.log import WarningText
@@ -50,17 +51,21 @@ def _number_stretches(times: np.ndarray) -> Indices:
     return stretches if (stretches[-1] + 1) * MIN_RUN_STEPS <= len(times) else 0 * stretches
 
 
-def warn_of_windows(steps: Source, windows: Source, group: str) -> list[str]:
-    """Return the messages about the result of `cut_series`; `group` is the value of --group."""
+def warn_of_windows(steps: Source, windows: Source, split: SplitChoice) -> list[str]:
+    """Return the messages about the result of `cut_series`."""
     ordered = windows.places.windows if windows.places else None
     if windows.places is None or ordered is None or (cut := windows.cut) is None:
         return []
     is_dated = bool(windows.places.calendar)
-    text = _describe_mixing(steps, ordered, cut, group, is_dated=is_dated)
+    text = _describe_mixing(steps, ordered, cut, split, is_dated=is_dated)
+    warnings = (note for note in windows.notes if isinstance(note, WarningText))
+    if FILES_AS_SERIES in text and any(FILES_AS_SERIES in note for note in warnings):
+        return []
     text = text or _describe_leads(steps, ordered, cut, is_dated=is_dated)
     if text:
         return [WarningText(text)]
-    return [STORED_ORDER] if ordered.times is None and _is_one_stored_series(steps, group) else []
+    is_doubtful = ordered.times is None and _is_one_stored_series(steps, split.column)
+    return [STORED_ORDER] if is_doubtful else []
 
 
 def _is_one_stored_series(steps: Source, group: str) -> bool:
@@ -73,8 +78,9 @@ def _is_one_stored_series(steps: Source, group: str) -> bool:
 
 
 def _describe_mixing(
-    steps: Source, ordered: WindowPlaces, cut: WindowedSeries, group: str, *, is_dated: bool
+    steps: Source, ordered: WindowPlaces, cut: WindowedSeries, split: SplitChoice, *, is_dated: bool
 ) -> str:
+    group = split.column
     runs = {name: codes[ordered.numbers] for name, codes in _read_run_columns(steps, group)}
     is_regular = ordered.times is not None and regular_interval(ordered.times, ordered.stops)
     if ordered.times is not None and not is_regular:
@@ -87,9 +93,9 @@ def _describe_mixing(
         if is_dated and is_regular and name != group and len(changes) > codes.max():
             continue  # recurring values are a quantity, such as the hourly count "member"
         count = np.count_nonzero(count_within(changes, cut.firsts + 1, cut.span - 1))
-        # Other groups, such as years, may follow each other within one series.
+        # The parts of a split by column may follow each other within one series.
         is_interleaved = len(changes) > max(INTERLEAVED * len(codes), codes.max())
-        if count and (is_interleaved or is_run_name(name)):
+        if count and (is_interleaved or is_run_name(name) or name == split.group):
             what = f"different values of {name!r}" if name else "stretches whose times overlap"
             return (
                 f"{count:,} of {len(cut.firsts):,} windows join steps from {what}; if these are "

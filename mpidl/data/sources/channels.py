@@ -87,7 +87,9 @@ def channels_last(
     metadata = dict(source.metadata)
     for name, array in plan.arrays.items():
         metadata[name] = _with_names(metadata.get(name, {}), array, moved.get(name, ()))
-    notes = _note_channels(plans, moved, kept, specified)
+    # A trained model ignores the other arrays of a file.
+    used = {*training.features, *source.labels} if training.features else plans.keys()
+    notes = _note_channels(plans, [name for name in moved if name in used], kept, specified)
     notes += [
         f"{name!r} is ({', '.join(array.axes)}){_BY_SIZE}; --axes names other axes"
         for name, array in plans.items()

@@ -22,6 +22,7 @@ from mpidl.data.schema.windows import StoredWindows
 from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.layout.dates import read_clock
 from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
+from mpidl.data.sources.layout.restarts import find_restarts
 from mpidl.data.sources.layout.skipped_steps import find_short_steps, usual_interval
 from mpidl.data.sources.layout.trajectories import as_time_steps
 from mpidl.data.sources.selection import reordered, subset, without_fields
@@ -32,6 +33,7 @@ from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
 
 WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
+FILES_AS_SERIES = "--read file=series"
 MAX_GROWTH = 1.25  # larger samples are stored expanded only up to this multiple of their steps
 
 
@@ -242,6 +244,7 @@ def cut_series(
         is_omitted = ~(is_kept if steps.rows is None else is_kept[steps.rows])
         firsts = firsts[count_within(np.flatnonzero(is_omitted), firsts, span) == 0]
     firsts = _apply_skips(source, steps, firsts, span, notes)
+    notes += _warn_of_restarts(source, steps, firsts, span)
     if not len(firsts):
         what = f"the options leave no {span:,} consecutive steps, which a sample needs"
         raise DataError(what, file=where, option="--frames", remedy="select or keep more steps")
@@ -313,6 +316,20 @@ def _order_used_steps(source: Source, windows: Windows, where: str) -> Steps:
         plan=msgspec.structs.replace(steps.plan, thinning=windows.thinning),
         notes=(*steps.notes, note),
     )
+
+
+def _warn_of_restarts(source: Source, steps: Steps, firsts: Indices, span: int) -> list[str]:
+    for name, restarts, is_per_file in find_restarts(source, steps) if span > 1 else ():
+        if count := np.count_nonzero(count_within(restarts, firsts + 1, span - 1)):
+            remedy = f"each file is a run of its own, add {FILES_AS_SERIES}"
+            if not is_per_file:
+                remedy = "these are separate runs, name their column with --read NAME=series"
+            text = (
+                f"{name!r} starts again{' in each file' * is_per_file}, and {count:,} of "
+                f"{len(firsts):,} windows join steps from before and after; if {remedy}"
+            )
+            return [WarningText(text)]
+    return []
 
 
 def _warn_of_short_steps(ordered: WindowPlaces, firsts: Indices, span: int) -> list[str]:

@@ -75,9 +75,10 @@ class PairedTable(HeldTable):
         self.roles = replace(roles, labels=label_names, plan=plan)
 
     def _check_lengths(self) -> None:
+        sides: list[tuple[Sequence[Path | str], Sequence[int]]]
         sides = [(table.paths, table.lengths) for table in (self._labels, self._inputs)]
         if len(self._inputs.paths) != len(self._labels.paths):
-            sides = [([name_files(paths)], [sum(lengths)]) for paths, lengths in sides]
+            sides = [([name_files(t.paths)], [t.total]) for t in (self._labels, self._inputs)]
         for path, rows, partner, expected in zip(*sides[0], *sides[1], strict=True):
             if rows != expected:
                 raise DataError(

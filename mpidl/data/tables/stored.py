@@ -282,6 +282,9 @@ def _to_arrow(column: Any) -> Any:
         _warn_of_complex(str(getattr(column, "name", "")))
     if getattr(getattr(column, "dtype", None), "kind", "") == "O":
         cells = list(column)
+        if any(map(_is_swapped, cells)):  # Arrow would take their bytes as they are
+            cells = [c.astype(c.dtype.newbyteorder()) if _is_swapped(c) else c for c in cells]
+            column = cells
         column = column if (filled := fill_masked(cells)) is cells else filled
     try:
         return arrow.array(column, from_pandas=True)
@@ -289,6 +292,19 @@ def _to_arrow(column: Any) -> Any:
         return arrow.array(
             [None if is_missing(cell) else str(cell) for cell in column], arrow.string()
         )
+
+
+def _is_swapped(cell: object) -> bool:
+    return isinstance(cell, np.ndarray) and not cell.dtype.isnative
+
+
+def decode_pandas_categories(table: arrow.Table) -> arrow.Table:
+    """Decode categories of intervals or periods, which Arrow's streams cannot hold."""
+    for place, field in enumerate(table.schema):
+        if arrow.types.is_dictionary(field.type) and is_array(field.type.value_type):
+            chunks = [_to_plain(chunk, field) for chunk in table.column(place).chunks]
+            table = table.set_column(place, field.name, arrow.chunked_array(chunks))
+    return table
 
 
 @lru_cache(16)  # each file of a table has the column

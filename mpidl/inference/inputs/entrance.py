@@ -5,7 +5,7 @@ Arrays without names pass through `mpidl.modeling.by_name.read_arrays` instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -56,6 +56,7 @@ class ModelOpener:
         out: Path | None = None,
         seal_for: SealFor = (),
         format: str | None = None,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> AbstractContextManager[Sequence[Path]]:
         """Return `opening_files`, or the paths themselves if no function applies. Collective."""
         if not (self._choice.name or self._stored) or find_results(paths[0]):
@@ -67,7 +68,9 @@ class ModelOpener:
         if self._opener is None:
             with guard_code(current_operation().security):
                 self._opener = self._choice.load(self._stored, self._context)
-        return opening_files(paths, self._opener, self._context, out, seal_for)
+        return opening_files(
+            paths, self._opener, self._context, out, seal_for, should_stop=should_stop
+        )
 
 
 class NewInput(NamedTuple):

@@ -19,6 +19,7 @@ from mpidl.comm.objects import largest
 from mpidl.comm.signals import StopRequest
 from mpidl.config.defaults import has_default
 from mpidl.data.formats import choose_importers, open_tables
+from mpidl.data.opener.calling import OpeningStoppedError
 from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
 from mpidl.files import check_folder, partial_path, refuse_existing, writing
 from mpidl.files.outages import (
@@ -211,7 +212,11 @@ class PredictionJob:
             confirm_shared(context, out, option="--out")
         confirm_inputs(context, [] if is_dataset(paths) else paths)  # `Reader` compares those
         with ExitStack() as resources:
-            paths = self._open_files(paths, out, resources)
+            try:
+                paths = self._open_files(paths, out, resources, stop)
+            except OpeningStoppedError:
+                self._opened = self._opened or [PredictionResult(0, 0, 1)]
+                return self._opened[-1]
             work = self._open_work(paths, resources)
             store: Store
             if out is None:
@@ -241,14 +246,16 @@ class PredictionJob:
             return self._conclude(paths, out, work, store, result)
 
     def _open_files(
-        self, paths: Sequence[Path], out: Path | None, resources: ExitStack
+        self, paths: Sequence[Path], out: Path | None, resources: ExitStack, stop: StopRequest
     ) -> Sequence[Path]:
         """Apply the function of --open, and check that --join gets a table. Collective."""
         settings = self.settings
         if self._opener is not None and not settings.split:
             format = settings.source.get("format")
             paths = resources.enter_context(
-                self._opener.opening(paths, out, settings.seal_for, format)
+                self._opener.opening(
+                    paths, out, settings.seal_for, format, lambda: stop.stop_requested
+                )
             )
         if settings.join:
             check = partial(choose_importers, paths, **settings.source)

@@ -93,8 +93,9 @@ def quantize(
     return about
 
 
-def score(predictor: Predictor, name: str, context: Context) -> Evaluation:
+def score(predictor: Predictor, data: str | Path, context: Context) -> Evaluation:
     """Return loss and metrics on a dataset or a raw file, as `mpidl evaluate` does. Collective."""
+    name = str(data)
     choice = DataChoice.typed(name, {})
     for split, place in predictor.config.data.held_out.items():
         if place == name:
@@ -104,15 +105,15 @@ def score(predictor: Predictor, name: str, context: Context) -> Evaluation:
         outputs=None, metrics=True, arguments=choice.arguments, split=choice.split
     )
     result = PredictionJob(predictor, settings, context).run(
-        [Path(choice.name)], None, StopRequest()
+        [data if isinstance(data, Path) else Path(choice.name)], None, StopRequest()
     )
     assert result.evaluation is not None
     return result.evaluation
 
 
-def first_samples(predictor: Predictor, folder: str, count: int) -> Arrays:
+def first_samples(predictor: Predictor, folder: str | Path, count: int) -> Arrays:
     """Return the input fields of up to `count` samples of a dataset or a raw file."""
-    path = Path(folder)
+    path = folder if isinstance(folder, Path) else Path(folder)  # keeps the results of --open
     if not is_dataset([path]):
         # The evaluation has logged the notes.
         with route_messages(None), open_new(predictor.task, [path]) as opened:
@@ -122,7 +123,7 @@ def first_samples(predictor: Predictor, folder: str, count: int) -> Arrays:
 
 
 def measure(
-    predictors: Sequence[Predictor], folder: str, batch: int, context: Context
+    predictors: Sequence[Predictor], folder: str | Path, batch: int, context: Context
 ) -> list[float]:
     """Return each model's inference speed in samples/s, as the median of interleaved rounds.
 

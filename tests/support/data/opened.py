@@ -6,14 +6,30 @@ import numpy as np
 
 from mpidl.data import Reader
 
+PANDAS_TYPES = (
+    *("Int8", "Int64", "UInt16", "Float32", "Float64", "boolean", "string", "ordered", "numbered"),
+    *("interval", "bins", "swapped", "swapped_cells"),
+)
 PLAIN_READERS = """
 import numpy, pandas, xarray
 
 def dataset(path):
-    return xarray.open_dataset(path)
+    whole = xarray.open_dataset(path)
+    if whole.attrs.pop("is_swapped", 0):
+        whole["v"] = whole.v.copy(data=whole.v.values.astype(">f8"))
+    return whole
 
 def frame(path):
-    return pandas.read_parquet(path)
+    table = pandas.read_parquet(path)
+    for name in table.columns:  # the types that Parquet cannot store
+        if name == "bins":
+            edges = [int(cell.split()[-1]) - 1 for cell in table[name]]
+            table[name] = pandas.cut(edges, [0, 5, 10, 15])
+        elif name == "swapped":
+            table[name] = table[name].to_numpy().astype(table[name].dtype.newbyteorder(">"))
+        elif name == "swapped_cells":
+            table[name] = [cell.astype(">f4") for cell in table[name]]
+    return table
 
 def arrays(path):
     return numpy.load(path)
@@ -90,6 +106,7 @@ def write_datasets(rng, folder):
             dataset.u.attrs["valid_range"] = np.int16([-9000, 9000])
         if is_flipped and number == 1:
             dataset = dataset.isel(lat=slice(None, None, -1))
+        dataset.attrs["is_swapped"] = int(rng.integers(2))
         dataset.to_netcdf(path, engine="h5netcdf")
     options = _pick(rng, "--label v", "--label kind", "--feature u --feature area --label name")
     if has_windows:
@@ -98,17 +115,45 @@ def write_datasets(rng, folder):
     return sorted(files), f"{options} {_draw_split(rng, files)}"
 
 
+def _draw_typed_column(rng, kind, rows, has_gaps):
+    """Return a column of one of `PANDAS_TYPES`."""
+    import pandas
+
+    codes = rng.permutation(len(rows)) % 3
+    if kind in ("bins", "swapped_cells"):
+        cells = [f"{5 * code} to {5 * code + 5}" for code in codes]
+        return cells if kind == "bins" else list(rng.random((len(rows), 3), "f4"))
+    if kind == "swapped":
+        return (codes * 300).astype(_pick(rng, "i2", "u4", "f4", "f8"))
+    column = {
+        "interval": lambda: pandas.arrays.IntervalArray.from_arrays(codes + 0.5, codes + 1.5),
+        "string": lambda: pandas.array(np.array(["a", "b", "c"])[codes], "string"),
+        "ordered": lambda: pandas.Categorical.from_codes(codes, ["low", "mid", "high"], True),
+        "numbered": lambda: pandas.Categorical(codes * 10),
+        "boolean": lambda: pandas.array(codes > 0, "boolean"),
+    }.get(kind, lambda: pandas.array(codes, kind))()
+    if has_gaps:
+        column[rng.integers(len(rows))] = np.nan if kind == "interval" else None
+    return column
+
+
 def write_frames(rng, folder):
     """Write Parquet files, and return them with the options of `shard`."""
     import pandas
 
     has_gaps, has_index, has_categories, has_windows = rng.random(4) < 0.35
     files = [folder / f"out_{number}.parquet" for number in range(rng.integers(1, 5))]
+    kinds = rng.choice(PANDAS_TYPES, 5, replace=False).tolist()
+    zone = _pick(rng, None, "UTC", "Europe/Berlin", "Asia/Kolkata")
     start = 0
     for path in files:
         rows = start + np.arange(rng.integers(15, 40))
         start += len(rows)
         table = pandas.DataFrame({"id": rows, "date": rows.astype("M8[D]"), "kind": rows % 3})
+        if zone:
+            table["date"] = table["date"].dt.tz_localize("UTC").dt.tz_convert(zone)
+        for kind in kinds:
+            table[kind] = _draw_typed_column(rng, kind, rows, has_gaps)
         table["soil"] = rng.choice(["clay", "sand", "löss"], len(rows))
         table["is_wet"] = rng.random(len(rows)) < 0.5
         table[["u", "v"]] = rng.normal(size=(len(rows), 2))

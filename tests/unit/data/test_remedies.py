@@ -7,6 +7,7 @@ import h5py
 import numpy as np
 import pytest
 
+from tests.support.commands import configure
 from tests.support.data.opened import read_all
 
 
@@ -86,3 +87,60 @@ def test_a_measurement_that_is_named_like_an_id(shell):
     option = re.search(r"warning: .*glcm_Id.* add (--read \S+)", message)[1]
     shell(f"shard a.csv {option} --out data")
     np.testing.assert_allclose(read_all("data")["features"], values[:, :2], atol=1e-4)
+
+
+def write_series(name, suffix, restarts=True):
+    """Write four runs of 30 steps, whose winds differ by 100. Return the files."""
+    steps = np.arange(30)
+    for run in range(4):
+        times = (steps + 30 * run * (not restarts)) / 10
+        columns = {name: times, "wind": 100 * run + 0.5 + np.cos(steps), "load": np.sin(steps)}
+        if suffix == "h5":
+            with h5py.File(f"{run}.h5", "w") as file:
+                file.update(columns)
+        else:
+            rows = np.column_stack([*columns.values()])
+            np.savetxt(f"{run}.csv", rows, "%.4f", ",", header=",".join(columns), comments="")
+    return " ".join(f"{run}.{suffix}" for run in range(4))
+
+
+def count_joined(folder):
+    windows = next(array for array in read_all(folder).values() if array.ndim > 1)
+    return np.count_nonzero(np.ptp(windows.reshape(len(windows), -1), axis=1) > 50)
+
+
+WINDOWS = "--feature wind --label load --frames 5 --overwrite --out data"
+
+
+@pytest.mark.parametrize(
+    ("name", "suffix"),
+    [
+        *[(name, "csv") for name in ("Time_[s]", "t/ms", "simTime", "time_fs", "Step No.")],
+        ("Time_s", "h5"),
+    ],
+)
+def test_a_time_that_restarts_in_each_file(shell, name, suffix):
+    command = f"shard {write_series(name, suffix)} {WINDOWS}"
+    option = re.search(r"warning: .* 12 of 116 windows .* add (--read file=\w+)", shell(command))[1]
+    assert count_joined("data") == 12
+    assert "warning" not in shell(f"{command} {option}")
+    assert count_joined("data") == 0
+    write_series(name, suffix, restarts=False)
+    assert "starts again" not in shell(command)
+
+
+def test_a_prediction_warns_of_joined_runs(shell):
+    files = write_series("Time_[s]", "csv")
+    shell(f"shard {files} {WINDOWS}")
+    shell(f"train {configure(Path.cwd())} --set train.global_batch=4")
+    command = f"predict run {files} --overwrite --out p.npz"
+    option = re.search(r"warning: .* add (--read file=\w+)", shell(command))[1]
+    assert "starts again" not in shell(f"{command} {option}")
+    assert len(np.load("p.npz")["value"]) == 4 * 26
+
+
+def test_windows_that_cross_a_group(shell):
+    command = f"shard {write_series('angle', 'csv')} {WINDOWS} --split 0.75,0.25 --group file"
+    option = re.search(r"warning: .*(--read file=\w+)", shell(command))[1]
+    assert "warning" not in shell(f"{command} {option}")
+    assert count_joined("data/train") == 0

@@ -12,8 +12,8 @@ from mpidl.comm import mpi
 from mpidl.comm.activity import meeting_of
 from mpidl.comm.context import Context
 from mpidl.comm.protected import start_barrier
-from mpidl.data.prepare.growing.stalls import StallReporter
 from mpidl.data.prepare.growing.states import RankStatus
+from mpidl.data.storage.stalls import StallReporter
 from mpidl.environment import WATCHDOG
 from mpidl.errors import DataError
 from mpidl.files import sharedfs
@@ -35,7 +35,8 @@ class WriterRanks:
         self._folder = folder
         self._polled = time.monotonic()
         self.status = RankStatus.TOGETHER
-        self.stalls = StallReporter(context.rank)
+        remedy = "check the file system and the nodes; the commits outlast a canceled job"
+        self.stalls = StallReporter(context.rank, remedy)
         self._meeting = meeting_of(context.comm, "ShardWriter")
 
     @contextmanager

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -77,6 +78,9 @@ def test_new_files_pass_through_the_stored_copy(shell, context):
         mpidl.load("run").predict("new.bin"), xarray.load_dataset("p.nc").value
     )
     shell("evaluate run new.bin")
+    Path("called").unlink()
+    shell("quantize run --data new.bin --out small.h5")
+    assert Path("called").read_text() == "new.bin"
     shell("shard a.bin --like data --out again")
     np.testing.assert_equal(read_all("again"), read_all("data"))
     assert "no known format" in shell("predict run new.bin --out q.nc --open none", fails=True)
@@ -99,6 +103,7 @@ def test_only_naming_the_function_gives_consent(shell, monkeypatch):
     assert OPTIONS in shell("shard new.bin --like data --out more", fails=True)
     assert not Path("executed").exists() and not Path("called").exists()
     Path("factors.py").unlink()
+    assert "'shift' = '1'" in Path("run/code/open/arguments.txt").read_text()
     check_prediction(shell, "--open run/code/open/readers.py:columns")
     check_prediction(shell)
 
@@ -129,8 +134,14 @@ def test_encryption_covers_the_function_and_the_spool(shell, keys, monkeypatch):
     for file in filter(Path.is_file, Path().glob("*/**/*")):
         for secret in (b"shift", b"column", b"SCALE", base64.b64encode(source)[:40]):
             assert secret not in file.read_bytes(), file
-    assert is_sealed(copy := Path("run/code/open/readers.py")) and read_bytes(copy) == source
+    copy = Path("run/code/open/readers.py")
+    assert is_sealed(copy) and read_bytes(copy) == source
     assert "is encrypted" in shell("predict run p.nc --out q.nc", fails=True)
+    command = "predict run new.bin --out q.nc --open"
+    refusal = shell(f"{command} {copy}:columns", fails=True).replace("FOLDER", "review")
+    unseal, name = re.search(r"run mpidl (.*), review the .* name (\S+)", refusal).groups()
+    shell(unseal)
+    shell(f"{command} {name}")
 
 
 @pytest.mark.ci

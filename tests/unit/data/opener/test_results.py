@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.data.opener.conversion import convert_dataset
+from mpidl.data.opener.conversion import convert_array, convert_dataset
 from mpidl.data.opener.spool import CHUNK_BYTES, open_spool
 from mpidl.errors import DataError
 from tests.support.commands import configure
@@ -49,7 +49,7 @@ def test_results_are_concatenated(shell, line):
 
 @pytest.mark.parametrize("result", ["d", "xr.Dataset({k: ('n', v) for k, v in d.items()})"])
 def test_masked_values_are_missing(shell, result):
-    line = f"d['x'] = np.ma.masked_equal(x.astype(int), 11); return {result}"
+    line = f"d['x'] = np.ma.masked_equal(x.astype(int), 10 * n + 1); return {result}"
     assert "--missing mean" in shard(shell, line, "--feature x", fails=True)
 
 
@@ -145,3 +145,35 @@ def test_the_spool_returns_its_arrays(tmp_path, rng, encrypts):
             with raises(DataError, match="damaged"):
                 spool.read(places[0])
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("column", "expected"),
+    [
+        ("pd.array([1, None, 3, 4], 'Int64')", [1, np.nan, 3, 4]),
+        ("pd.array([1.5, None, 3, 4], 'double[pyarrow]')", [1.5, np.nan, 3, 4]),
+        ("pd.array([True, None, False, True], 'boolean')", [1, np.nan, 0, 1]),
+        ("pd.DataFrame({'a': [1, None, 3, 4]}, dtype='Int8')", [1, np.nan, 3, 4]),
+    ],
+)
+@pytest.mark.parametrize("wrap", ["", "pd.Series"])
+def test_nullable_values_in_a_dict(shell, column, expected, wrap):
+    wrap = "" if "DataFrame" in column else wrap
+    shard(shell, f"return d | {{'x': {wrap}({column})}}", "--feature x --missing mean")
+    np.testing.assert_array_equal(read_all("data")["x"].ravel(), expected * 3)
+
+
+def test_other_pandas_values_become_plain_arrays():
+    pandas = pytest.importorskip("pandas")
+    times = pandas.Series(["2024-01-01 01:00", None], dtype="datetime64[ns, Europe/Berlin]")
+    np.testing.assert_array_equal(convert_array(times, "t"), np.array(["2024", "NaT"], "M8[D]"))
+    assert convert_array(pandas.array(["a", None], "string"), "s").tolist() == ["a", ""]
+    assert convert_array(pandas.cut([1, 9], [0, 5]), "bins").tolist() == ["0 to 5", ""]
+
+
+def test_large_unsigned_integers_stay_positive(shell):
+    line = "return pd.DataFrame(d | {'x': x.astype('u8') + np.uint64(2**63) if n else %s})"
+    shard(shell, line % "x.astype(int)")
+    assert read_all("data")["features"].min() == 0
+    shard(shell, line % "-x.astype(int)", "--overwrite")
+    assert read_all("data")["features"].min() == -3

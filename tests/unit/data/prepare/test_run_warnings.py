@@ -26,7 +26,7 @@ STEADY = np.arange(80.0)
         ),
         ({"time": JITTERED}, PAIRS, "--read NAME=series"),
         ({"run": RUN}, PAIRS, "3 of 79 windows"),
-        ({"season": RUN, "time": STEADY}, f"{PAIRS} {SPLIT} season", ""),
+        ({"season": RUN, "time": STEADY}, f"{PAIRS} {SPLIT} season", "season=series"),
         ({"time": 4.0 * STEP + RUN}, PAIRS, ""),  # four ranks have taken turns
         ({"time": np.random.default_rng(0).permutation(STEADY)}, PAIRS, ""),
         ({"run": RUN, "time": JITTERED}, "--isel time=5:", "only 1 of them"),

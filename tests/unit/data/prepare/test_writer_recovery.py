@@ -17,9 +17,10 @@ import pytest
 import mpidl
 from mpidl.cli.main import main
 from mpidl.data import Reader, ShardWriter
-from mpidl.data.prepare.growing import records, spool, stalls, tallies
+from mpidl.data.prepare.growing import records, spool, tallies
 from mpidl.data.schema import unpublished
 from mpidl.data.schema.manifest import NAME, STATE, WORK, load_manifest
+from mpidl.data.storage import stalls
 from mpidl.errors import DataError
 from mpidl.files import heartbeat, lock
 from mpidl.storage import Operation, is_sealed
@@ -297,7 +298,7 @@ def test_each_stall_is_reported_once_after_its_own_timeout(monkeypatch, capfd):
     monkeypatch.setenv("MPIDL_WATCHDOG", "10")
     monkeypatch.setattr(stalls, "threading", threads := Mock())
     monkeypatch.setattr(stalls, "time", clock := Mock())
-    reporter = stalls.StallReporter(0)
+    reporter = stalls.StallReporter(0, "wait")
     assert not poll(100) and threads.Thread.call_args.kwargs["daemon"]
     with reporter.watch("opening"):
         pass

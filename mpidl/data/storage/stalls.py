@@ -1,4 +1,4 @@
-"""Reports a collective call of a writer that takes long, without ending it."""
+"""Reports a call that takes long, such as a writer's commit, without ending it."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ class StallReporter:
     The threads share only `_deadlines`, whose single operations are atomic.
     """
 
-    def __init__(self, rank: int) -> None:
+    def __init__(self, rank: int, remedy: str) -> None:
         self._rank = rank
+        self._remedy = remedy
         self._limit = min(mpi.set_limit(None), mpi.LONGEST)
         self._deadlines: dict[str, float] = {}  # by message
         self._closed = threading.Event()
         if self._limit:
             try:
-                threading.Thread(target=self._run, name="mpidl-writer", daemon=True).start()
+                threading.Thread(target=self._run, name="mpidl-stalls", daemon=True).start()
             except RuntimeError:
-                logger.warning(f"rank {rank} cannot start a thread to report a stalled writer")
+                logger.warning(f"rank {rank} cannot start a thread to report a stall")
 
     @contextmanager
     def watch(self, activity: str, timeouts: int = 1) -> Iterator[None]:
@@ -35,8 +36,7 @@ class StallReporter:
         seconds = timeouts * self._limit
         message = (
             f"rank {self._rank} has spent {seconds:g} s {activity} ({WATCHDOG.name}), and "
-            "continues\n  what to do: check the file system and the nodes; the commits outlast a "
-            "canceled job"
+            f"continues\n  what to do: {self._remedy}"
         )
         self._deadlines[message] = time.monotonic() + seconds
         try:

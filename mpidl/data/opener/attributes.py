@@ -1,0 +1,64 @@
+"""Finds CF attributes that may describe a file's values instead of the computed ones.
+
+xarray keeps `attrs` through `where` and `astype`, and since 2025.11 through arithmetic. Whether
+they still apply cannot be known, so they take effect as in a file, with a warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.schema.packing import ATTRIBUTES, Packing
+
+RANGES = ("valid_range", "valid_min", "valid_max")
+_SCALING = ("scale_factor", "add_offset")
+
+
+def has_packed_range(values: NDArray[Any], limits: object, most_bytes: int = 2) -> bool:
+    """Return whether floats have a range of short integers, which xarray does not unpack."""
+    dtype = np.asarray(limits).dtype
+    return values.dtype.kind == "f" and dtype.kind in "iu" and dtype.itemsize <= most_bytes
+
+
+def doubt_attributes(
+    name: str, values: NDArray[Any], attributes: Mapping[str, Any], encoding: Mapping[str, Any]
+) -> Iterator[str]:
+    """Yield a warning for each attribute that changes the values, or whose units are unknown."""
+    if values.dtype.kind not in "iuf":
+        return
+    has_file_type = "dtype" in encoding and np.dtype(encoding["dtype"]).name == values.dtype.name
+    is_stored = has_file_type and encoding.keys().isdisjoint(_SCALING)
+    if is_stored and values.dtype.kind != "f":
+        return
+    for key in (key for key in ATTRIBUTES if key in attributes):
+        value = attributes[key]
+        subject = f"the attribute {key} of {name!r}"
+        deletion = f"del dataset[{name!r}].attrs[{key!r}]"
+        if key in RANGES:
+            remedy = f"mask the invalid values with where, and then {deletion}"
+            if has_packed_range(values, value):
+                yield _warn(f"{subject} is ignored, because it may be in packed units", remedy)
+            elif _changes(values, key, value):
+                text = f"{subject} makes some values missing, but may predate a computation"
+                yield _warn(text, f"{remedy}; if all are valid, only delete it")
+            elif has_packed_range(values, value, 4) and not is_stored:
+                yield _warn(f"{subject} excludes no value, but may be in packed units", remedy)
+        # Assignments keep the encoding, so floats with a scale may be unpacked despite it.
+        elif (key in _SCALING or not is_stored) and _changes(values, key, value):
+            yield _warn(
+                f"{subject} is applied to its values, which may be decoded or computed already",
+                f"if they are, {deletion}; otherwise apply it with xarray.decode_cf(dataset)",
+            )
+
+
+def _changes(values: NDArray[Any], key: str, value: object) -> bool:
+    packing = Packing.of(values.dtype, {key: value}, unwritten=0)
+    return packing.is_scaled or not np.array_equal(packing.decode(values), values, equal_nan=True)
+
+
+def _warn(text: str, remedy: str) -> str:
+    return f"{text}\n  what to do: {remedy}"
