@@ -14,7 +14,7 @@ warned='' ranks=''
 trap 'warned=1; kill -USR1 $ranks 2>/dev/null' USR1
 
 stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its time is over
-    local status=75 # fleet.STOPPED
+    local status=1
     if [ -z "$warned" ]; then
         mpirun --bind-to none "$@" &
         ranks=$!
@@ -24,15 +24,21 @@ stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its ti
         for _ in $(seq 100); do kill -0 $ranks 2>/dev/null || break; sleep 1; done
         if kill $ranks 2>/dev/null; then
             echo "ending the ranks that still run 100 s after the signal"
-            status=75
         else
             wait $ranks
             status=$?
         fi
     fi
     [ $status != 0 ] || return 0
-    # The warning kills a program that is still starting. Every stage can be repeated.
-    [ $status = 75 ] || [ -n "$warned" ] || exit $status
+    if [ $status != 75 ]; then # fleet.STOPPED: the program has saved, and is not finished
+        # The warning kills a program that is still starting. Every stage can be repeated,
+        # but one that is stuck must not use one allocation after another.
+        [ -n "$warned" ] || exit $status
+        if [ "${SLURM_RESTART_COUNT:-0}" -ge 5 ]; then
+            echo "giving up: the job was requeued 5 times or more, and this stage has not stopped by itself"
+            exit 1
+        fi
+    fi
     echo "requeueing; if the job does not return, continue it with: sbatch plume.sbatch"
     until reply=$(scontrol requeue "$SLURM_JOB_ID" 2>&1); do
         echo "$reply"

@@ -15,6 +15,7 @@
 # The dataset appears only when it is complete.
 [ -d data/heat ] || mpirun --bind-to none python simulate.py || exit
 
+began=$(date +%s)
 # SLURM signals this script 120 s before the time limit, and Open MPI forwards that to the ranks.
 # Bash runs a trap at once only while it is in `wait`.
 mpirun --bind-to none python "${1:-train.py}" &
@@ -26,6 +27,12 @@ for _ in $(seq 100); do kill -0 $ranks 2>/dev/null || break; sleep 1; done
 if kill $ranks 2>/dev/null; then
     echo "ending the ranks that still run 100 s after the signal"
     status=75
+    # A program that is stuck must not use one allocation after another.
+    saved=$(find runs -name '*.h5' -newermt "@$began" 2>/dev/null)
+    if [ -z "$saved" ] && [ "${SLURM_RESTART_COUNT:-0}" -ge 5 ]; then
+        echo "giving up: the job was requeued 5 times or more, and has now saved nothing in runs/"
+        status=1
+    fi
 else
     wait $ranks
     status=$?

@@ -27,7 +27,7 @@ from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalizatio
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.replicas import (
     average_local_statistics,
-    checksum_parameters,
+    checksum_model,
     describe_differences,
 )
 from mpidl.nn import Layer, Loss, Model
@@ -53,8 +53,8 @@ def save_model(
         normalization: The fields that the model was trained on (default: "x" and "y", unscaled).
         loss: The loss for `mpidl evaluate`. `CrossEntropy` makes the model a classifier.
         comm: All ranks of this communicator call the function, and its rank 0 writes, with a
-            warning if their models differ. Without it, each process that calls the function writes
-            its own model, one after another.
+            warning if their models or normalizations differ. Without it, each process that calls
+            the function writes its own model, one after another.
 
     Returns:
         The path of the file.
@@ -86,18 +86,20 @@ def save_model(
         with using_ranks(comm) as context:
             average_local_statistics(model, context)
             context.on_root(partial(_write, file, describer, context.alone()), f"saving {file}")
-            _warn_if_replicas_differ(file, model, context)
+            _warn_if_replicas_differ(file, describer, context)
     return file
 
 
-def _warn_if_replicas_differ(file: Path, model: Model, context: Context) -> None:
+def _warn_if_replicas_differ(file: Path, describer: ModelDescriber, context: Context) -> None:
     if context.size == 1:
         return
-    if (text := describe_differences(checksum_parameters(model), context)) and context.is_root:
+    checksums = checksum_model(describer.model, describer.normalization)
+    if (text := describe_differences(checksums, context)) and context.is_root:
         logger.warning(
             f"the replicas differ, and {file} has only rank 0's: {text}\n  what to do: build the "
-            "model with comm=, give all ranks the same initial weights, and sum the gradients in "
-            "each step; to save independent models, give each its own file and omit comm"
+            "model with comm=, give all ranks the same initial weights and normalization, and sum "
+            "the gradients in each step; to save independent models, give each its own file and "
+            "omit comm"
         )
 
 

@@ -15,7 +15,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Self, cast
+from typing import Any, NoReturn, Self, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
@@ -31,6 +31,7 @@ from mpidl.backend.contract.normalization import BatchNormOps, ChannelNorm, Grou
 from mpidl.backend.contract.optim import OptimOps
 from mpidl.backend.contract.sequence import SequenceOps
 from mpidl.backend.host_memory import PackedWeights
+from mpidl.backend.pickling import NotCopyableError, copy_shallowly
 
 TRANSIENT_ELEMENTS = 1 << 16  # pooling smaller activations would add to the latency of inference
 
@@ -141,6 +142,18 @@ class Ops(
     def __deepcopy__(self, memo: dict[int, object]) -> Self:
         """Let the copy of a model, an optimizer or a loss keep its backend."""
         return self
+
+    def __copy__(self) -> Self:
+        return copy_shallowly(self)
+
+    def __getstate__(self) -> NoReturn:
+        raise NotCopyableError(
+            "a backend cannot be pickled, nor can a model, optimizer, loss or normalization that "
+            "uses it",
+            remedy="to give all ranks rank 0's weights, build the model on each, and call "
+            "mpidl.distributed.broadcast_parameters(model); or call mpidl.save_model, and pickle "
+            "the result of mpidl.load_model",
+        )
 
     def column_space(self, count: int, dtype: Any) -> Array:
         return self._column_memory.get(np.dtype(dtype).char, (count,), dtype)

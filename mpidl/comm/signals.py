@@ -18,6 +18,8 @@ from functools import cache
 from types import FrameType
 from typing import Any, ClassVar
 
+from mpidl.errors import STOPPED
+
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
 _FATAL = (*SIGNALS, signal.SIGUSR2, signal.SIGHUP, signal.SIGXCPU)  # as batch systems send them
 # Each returns whether a loop of the program has been told to stop; see `has_stopped`.
@@ -147,6 +149,11 @@ def before_fatal_signal(action: Callable[[], None]) -> Iterator[None]:
 def has_stopped() -> bool:
     """Return whether a stop request has cut this rank's run or loop short."""
     return StopRequest.ended_early or any(check() for check in stop_checks)
+
+
+def is_stop(error: BaseException | None) -> bool:
+    """Return whether an exception ends the program with the status `STOPPED`."""
+    return isinstance(error, SystemExit) and error.code == STOPPED
 
 
 def hold_warning() -> None:

@@ -14,6 +14,7 @@ from mpidl.backend import Array
 from mpidl.checkpoint import Snapshot
 from mpidl.collectives import broadcast
 from mpidl.comm import mpi, objects, phases
+from mpidl.comm.context import Context
 from mpidl.comm.resources import RunResources
 from mpidl.config.defaults import apply_defaults, has_default, recommend_defaults
 from mpidl.config.node_costs import find_node_costs
@@ -28,8 +29,14 @@ from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.modeling.build import build_strategy, localize_batch_norm
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
-from mpidl.modeling.replicas import checksum_parameters
+from mpidl.modeling.handbuilt.normalization import Normalization
+from mpidl.modeling.replicas import (
+    checksum_normalization,
+    checksum_parameters,
+    describe_differences,
+)
 from mpidl.nn import Model, WholeStorage
+from mpidl.nn.ranks import describe_joined_norms, list_joined_norms, state_arithmetic
 from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.dynamic_parameters import DynamicParameters
@@ -41,6 +48,18 @@ def _check_clip_norm(clip_norm: float) -> None:
     if not clip_norm >= 0:
         what = f"clip_norm must be at least 0, got {clip_norm}"
         raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
+
+
+def _warn_if_scalings_differ(normalization: Normalization | None, context: Context) -> None:
+    if context.size == 1:
+        return
+    text = describe_differences(checksum_normalization(normalization), context)
+    if text and context.is_root:
+        logger.warning(
+            f"the ranks train one model with different scalings, and only rank 0's is saved: {text}"
+            "\n  what to do: compute the mean and the standard deviation over the samples of all "
+            "ranks, as Normalization.from_dataset does"
+        )
 
 
 def _initialize(model: Model, seed: int) -> dict[str, int] | None:
@@ -125,8 +144,10 @@ class LoopNetwork:
             self.settings.chosen.check(self.settings.options, run)
             check_normalization(describer.normalization, model)
             _check_clip_norm(clip_norm)
+        _warn_if_scalings_differ(describer.normalization, self.context)
         self.model = model
         self.optimizer = optimizer
+        self._has_stated_arithmetic = False
         self._describer = describer
         self.position: LoopPosition | None = None
         self._served_steps = 0
@@ -161,6 +182,8 @@ class LoopNetwork:
             strategy = build_strategy(settings, self.model.parameters, self.context, run)
         if isinstance(strategy, AsynchronousStrategy):
             strategy._uses_up_skipped_steps = has_default(self.defaults, "used_up_skips")
+            if has_default(self.defaults, "no_upgrade_warnings"):
+                strategy._corrections.warns = False
         return strategy
 
     def log_advice(self) -> None:
@@ -170,6 +193,16 @@ class LoopNetwork:
         notes += recommend_defaults(config, self.context.size, "in fleet.init")
         for text in notes if self.context.is_root else ():
             logger.notice(text)
+
+    def _state_arithmetic(self) -> None:
+        """Log what a step does beyond averaging the gradients, unless that has been logged."""
+        if self._has_stated_arithmetic or not self.context.is_root:
+            return
+        self._has_stated_arithmetic = True
+        if clauses := self.strategy._describe_arithmetic():
+            state_arithmetic(f"{self.settings.strategy}: {'; '.join(clauses)}")
+        if self.context.size > 1 and (names := list_joined_norms(self.model)):
+            state_arithmetic(describe_joined_norms(names, self.context.size))
 
     def set_length(self, total_steps: int) -> None:
         """Give the recipe of `defaults` its warmup, which is a fraction of the loop."""
@@ -223,6 +256,7 @@ class LoopNetwork:
         """Take a step; see `DistributedOptimizer.step`."""
         if "checkpoints" in vars(self):  # created by `resume`
             self.checkpoints.lock.before_step()
+        self._state_arithmetic()
         self.safeguards.before_step(lr)
         self.passes.finish(local.count)
         if not self.step and self.context.is_root:
@@ -268,6 +302,7 @@ class LoopNetwork:
         """Yield this rank's part of the numbers below `budget`, or serve. Collective."""
         strategy = self.strategy
         assert isinstance(strategy, AsynchronousStrategy)
+        self._state_arithmetic()  # rank 0 may get no step
         safeguards = self.safeguards
         safeguards.check_weights()
         safeguards.share()

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
 
 from mpidl.backend import Array
 from mpidl.backend.array import as_number
+from mpidl.backend.pickling import NotCopyableError, copy_shallowly
 from mpidl.checkpoint.companions import RESERVED_NAMES
 from mpidl.comm import mpi
 from mpidl.compat import with_former_arguments, with_former_names
@@ -151,6 +152,17 @@ class DistributedOptimizer:
         self._loop_network.require_synchronous("close")
         self.synchronize()
         self._loop_network.close()
+
+    def __copy__(self) -> Self:
+        return copy_shallowly(self)
+
+    def __getstate__(self) -> NoReturn:
+        raise NotCopyableError(
+            "a distributed optimizer has communicators, so it cannot be deep-copied or pickled",
+            where="mpidl.fleet",
+            remedy="to return to a state, call optimizer.save and later optimizer.resume; for the "
+            "weights alone, use copy.deepcopy(model)",
+        )
 
     def __enter__(self) -> Self:
         """Return this optimizer."""

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import zlib
 
+import msgspec
 import numpy as np
 
 from mpidl.collectives import all_reduce
 from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context
 from mpidl.comm.missing_ranks import format_rank_list
-from mpidl.nn import Model
+from mpidl.modeling.handbuilt.layers import describe_layer
+from mpidl.modeling.handbuilt.normalization import Normalization
+from mpidl.nn import Dropout, Model
+from mpidl.nn.layer import is_builtin
 
 LISTED_NAMES = 5
 
@@ -35,6 +39,32 @@ def checksum_parameters(model: Model) -> dict[str, int]:
         host = model.ops.to_host(buffer)
         for name, slot in slots.items():
             checksums[name] = checksum_array(host[slot.start : slot.stop])
+    return checksums
+
+
+def checksum_normalization(normalization: Normalization | None) -> dict[str, int]:
+    """Return a checksum of each field's scaling, and of the fitted transforms."""
+    if normalization is None:
+        return {}
+    spec = normalization._units.spec
+    parts: dict[str, object] = {}
+    for role, fields in (("input", spec.features), ("target", spec.target.fields)):
+        for field in fields:
+            scaling = field.mean, field.std, field.missing, field.log or None
+            parts[f"the normalization of the {role} {field.name!r}"] = scaling
+    if spec.transforms:
+        parts["the fitted transforms"] = spec.transforms
+    return {name: zlib.crc32(msgspec.msgpack.encode(part)) for name, part in parts.items()}
+
+
+def checksum_model(model: Model, normalization: Normalization | None) -> dict[str, int]:
+    """Return checksums that are equal on two ranks if both have the same model."""
+    checksums = checksum_parameters(model) | checksum_normalization(normalization)
+    for layer in model.walk():
+        # Dropout changes no prediction, and a custom layer may store its rank.
+        if is_builtin(layer) and not isinstance(layer, Dropout):
+            stored = describe_layer(layer, lambda inner: inner.number)
+            checksums[f"the layer {layer.name}"] = zlib.crc32(msgspec.msgpack.encode(stored))
     return checksums
 
 

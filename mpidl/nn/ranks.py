@@ -5,6 +5,8 @@ This is the only module of `mpidl.nn` that needs MPI, so `Model.connect` imports
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import cache
 from typing import TYPE_CHECKING
 
 from mpidl.backend import Array
@@ -14,6 +16,7 @@ from mpidl.collectives.norm_order import NormOrder
 from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context, resolve_ranks
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -21,15 +24,46 @@ if TYPE_CHECKING:
     from mpidl.nn.model import Model
 
 
+@cache
+def state_arithmetic(text: str) -> None:
+    """Log, once in a process, what mpidl adds to the arithmetic of a user's loop."""
+    logger.notice(text)
+
+
+def list_joined_norms(model: Model) -> list[str]:
+    """Return the quoted names of the layers whose batch statistics are summed over the ranks."""
+    return [
+        repr(layer.name)
+        for layer in model.walk()
+        if layer.has_batch_statistics and layer.needs_collective
+    ]
+
+
+def describe_joined_norms(names: Sequence[str], ranks: int) -> str:
+    """Return the note for synchronized batch norm layers."""
+    subject = f"batch norm {names[0]} joins"
+    if len(names) > 1:
+        subject = f"batch norm {names[0]} and {len(names) - 1} more join"
+    return f"{subject} the samples of {ranks} ranks in each training pass"
+
+
 class _StatisticsSum:
-    """Sums batch statistics over a group. For `place`, see `NormReduction`."""
+    """Sums batch statistics over a group. For `place`, see `NormReduction`.
+
+    Attributes:
+        note: What the next sum logs first, or "".
+    """
 
     def __init__(self, group: Group, *, passes_match: bool) -> None:
         self.order = NormOrder(group, passes_match=passes_match)
+        self.note = ""
         self._group = group
         self.place = None if group.mixed else (group.rank, group.size)
 
     def __call__(self, sums: Array) -> None:
+        if self.note:
+            state_arithmetic(self.note)
+            self.note = ""
         all_reduce(sums, comm=self._group, name="batch statistics")
 
 
@@ -65,3 +99,7 @@ class ModelRanks:
         """Complete the runtime of the model, or of a copy. Not collective."""
         connect_runtime(model, len(self.world), self._group)
         model.runtime._replica = self._rank
+        reduce = model.runtime.reduce
+        names = list_joined_norms(model)
+        if names and self._rank == 0 and isinstance(reduce, _StatisticsSum):
+            reduce.note = describe_joined_norms(names, len(self.world))

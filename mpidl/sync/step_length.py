@@ -28,6 +28,11 @@ def rate_factor(noise: float, workers: int) -> float:
     return 1 / math.sqrt(1 - noise + noise / workers)
 
 
+def describe_rate_factor(workers: int) -> str:
+    """Return the clause that states the range of `rate_factor`."""
+    return f"Adam's learning rate is raised by a factor of up to {math.sqrt(workers):.3g}"
+
+
 def sample_stride(elements: int) -> int:
     """Return a stride that selects about `SAMPLE` elements. It is odd, so it crosses columns."""
     return elements // SAMPLE | 1
@@ -119,13 +124,19 @@ class LocalStepLength:
     adam: AdamSteps | None = None
     factor: float = 0.0
 
+    def find_adam(self, optimizer: Optimizer | None) -> AdamSteps | None:
+        """Return the optimizer whose steps are lengthened, if there is one."""
+        if self.ranks == 1:
+            return None
+        if isinstance(optimizer, Adam) and type(optimizer) in (Adam, AdamW):
+            return FlatAdamSteps(optimizer)
+        return self.adam
+
     @contextmanager
     def apply(self, optimizer: Optimizer | None, step: int) -> Iterator[None]:
         """Wrap the optimizer's update in `step`. Other optimizers than Adam are not affected."""
-        adam = self.adam
-        if isinstance(optimizer, Adam) and type(optimizer) in (Adam, AdamW):
-            adam = FlatAdamSteps(optimizer)
-        if adam is None or self.ranks == 1:
+        adam = self.find_adam(optimizer)
+        if adam is None:
             yield
             return
         if not self.factor or step % ESTIMATE_EVERY == 0:

@@ -343,6 +343,10 @@ class Strategy(ABC):
         self.parameters.initialize_if_untouched(self.run.seed)
         broadcast(self.parameters.values, comm=self.group, name="parameters")
 
+    def _describe_arithmetic(self) -> list[str]:
+        """Return a clause for each way in which the updates differ from the loop's own settings."""
+        return []
+
     def _set_warmup_steps(self, steps: int) -> None:
         """Replace `run.warmup_steps`, in a loop whose length was unknown at first."""
         self.run = replace(self.run, warmup_steps=steps)

@@ -6,10 +6,12 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from functools import cached_property
+from typing import Any, NoReturn, cast
 
 import torch
 
+from mpidl.backend.pickling import NotCopyableError
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
@@ -34,15 +36,47 @@ _REPEATED = (
     "optimizer.step() called without optimizer.skip_synchronize() all-reduces the gradients that "
     "synchronize() has already reduced; call step() inside that context"
 )
+_REPEATED_IN_CLOSURE = (
+    "step(closure) all-reduces the gradients that synchronize() has already reduced\n"
+    "  what to do: call step(closure) inside optimizer.skip_synchronize()"
+)
 
 
-class _Distributed:
+class _Mixin:
+    """The base of the mixins. A copy of an optimizer has its state, but is connected to no rank."""
+
+    def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
+        # The class has no importable name, so `_mix_in` must create it again.
+        mixin, *bases = type(self).__bases__
+        if not bases or not issubclass(mixin, _Mixin):  # a user's subclass
+            return cast("tuple[object, ...]", super().__reduce_ex__(cast(int, protocol)))
+        return _create_blank, (bases[0], mixin), self.__getstate__()
+
+
+def _create_blank(base: type, mixin: type) -> object:
+    return _mix_in(object.__new__(base), mixin)
+
+
+def _refuse_copy() -> NoReturn:
+    raise NotCopyableError(
+        "a copy of a DistributedOptimizer is not connected to the other ranks",
+        where="mpidl.torch",
+        remedy="pass the copy to DistributedOptimizer on all ranks; or keep "
+        "copy.deepcopy(optimizer.state_dict()), and load it into the original",
+    )
+
+
+class _Distributed(_Mixin):
     """A mixin that makes a PyTorch optimizer all-reduce its gradients."""
 
-    _exchange: StepExchange
     _skips: bool
     _is_synchronized: bool
     _opt_called: bool  # read by learning rate schedulers
+
+    @cached_property
+    def _exchange(self) -> StepExchange:
+        """Raise an error. `_attach` replaces this attribute, except in a copy."""
+        _refuse_copy()
 
     @property
     def _parameter_names(self) -> dict[Any, str]:
@@ -108,13 +142,19 @@ class _Distributed:
         def compute() -> Any:
             with torch.enable_grad():
                 loss = closure()
-            self._exchange.synchronize()
-            return self._exchange.reduce_loss(loss)
+            exchange = self._exchange
+            is_reduced = self._is_synchronized and not exchange.began
+            self._is_synchronized = False
+            if not (is_reduced and self._skips):
+                if is_reduced and (exchange.is_compressed or not exchange.average):
+                    exchange.warn(_REPEATED_IN_CLOSURE)
+                exchange.synchronize()
+            return exchange.reduce_loss(loss)
 
         return compute
 
 
-class _Local:
+class _Local(_Mixin):
     """A mixin that exchanges no gradients, for a rank outside the optimizer's process set."""
 
     def synchronize(self) -> None:
@@ -131,11 +171,15 @@ class _Local:
 class _Adasum(_Local):
     """A mixin that combines the ranks' updates with Adasum, instead of their gradients."""
 
-    _process_set: ProcessSet | None
+    @cached_property
+    def _process_set(self) -> ProcessSet | None:
+        """Raise an error. `DistributedOptimizer` replaces this attribute, except in a copy."""
+        _refuse_copy()
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a local step, and combine the update with the updates of the other ranks."""
         optimizer: Any = self
+        process_set = self._process_set
         private.mark_step_called(optimizer)
         overwritten.clear()
         tensors = [
@@ -145,7 +189,7 @@ class _Adasum(_Local):
         base: Any = super()
         result = base.step(closure)
         changes = [p.detach() - old for p, old in zip(tensors, before, strict=True)]
-        grouped_allreduce_(changes, op=Adasum, process_set=self._process_set)
+        grouped_allreduce_(changes, op=Adasum, process_set=process_set)
         with torch.no_grad():
             for tensor, old, change in zip(tensors, before, changes, strict=True):
                 tensor.copy_(old.add_(change))
@@ -171,7 +215,8 @@ def DistributedOptimizer(
 ) -> Any:
     """Make an optimizer all-reduce its gradients in each step. Collective.
 
-    All ranks start from the parameters of the first rank.
+    All ranks start from the parameters of the first rank. `step(closure)` also reduces the loss
+    with `op`, so the closure must return this rank's own loss.
 
     Args:
         optimizer: Any PyTorch optimizer. It is modified in place and returned, and keeps its state

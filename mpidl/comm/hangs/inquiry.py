@@ -207,11 +207,16 @@ def _choose_remedy(ranks: list[int], replies: Replies) -> str:
 def _find_stopped(replies: Replies) -> list[int]:
     """Return the ranks that have exited for a stop request of which a waiting rank is unaware.
 
-    If all waiting ranks have seen the request too, their wait is a mistake of the program.
+    If all waiting ranks have seen the request too, and continue, their wait is a mistake.
     """
-    if all(reply.has_stopped for reply in replies.values() if reply.calls):
+    waiting = [reply for reply in replies.values() if reply.calls]
+    if all(reply.has_stopped and not reply.is_stopping for reply in waiting):
         return []
-    return sorted(rank for rank, reply in replies.items() if reply.has_stopped and reply.has_ended)
+    return sorted(
+        rank
+        for rank, reply in replies.items()
+        if reply.is_stopping or (reply.has_stopped and reply.has_ended)
+    )
 
 
 def _older_than(replies: Replies, seconds: float) -> Replies:

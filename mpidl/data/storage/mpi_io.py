@@ -5,12 +5,17 @@ from __future__ import annotations
 import errno
 import os
 import subprocess
+import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from mpidl.comm import mpi
+from mpidl.comm.closing import ClosingBarrier
 from mpidl.comm.context import Context
+from mpidl.comm.signals import has_stopped, is_stop
 from mpidl.environment import WATCHDOG
 from mpidl.files.interpreter import find_interpreter
 
@@ -24,6 +29,9 @@ if not select.select([0], [], [], float(seconds))[0]:
     if process:
         os.kill(int(process), signal.SIGKILL)
 """
+
+
+_left_open: list[object] = []  # files that HDF5 closes when all ranks have ended
 
 
 @contextmanager
@@ -59,6 +67,40 @@ def _as_io_error(path: Path) -> Iterator[None]:
         yield
     except mpi.load().Exception as error:  # MPI-IO hides the error number
         raise OSError(errno.EIO, str(error), str(path)) from error
+
+
+class MpioFileCloser:
+    """Closes an h5py File of the mpio driver, also if its `owner` is dropped. Collective.
+
+    h5py holds the GIL while it waits for the other ranks, which would silence the watchdog. These
+    ranks never arrive if they have stopped, or if they wait for a rank that has.
+    """
+
+    def __init__(self, owner: object, file: Any, context: Context, path: Path) -> None:
+        self._file = file
+        self._context = context
+        self._path = path
+        self._process = os.getpid()
+        self._barrier = None
+        if context.size > 1 and context.threads_allowed:
+            self._barrier = ClosingBarrier(context.comm, "Reader.close")
+        self._finalizer = weakref.finalize(owner, self._close_dropped)
+        self._finalizer.atexit = False
+
+    def close(self) -> None:
+        """Wait for all ranks, and close the file."""
+        self._finalizer.detach()
+        barrier, self._barrier = self._barrier, None
+        with mpi_io_deadline(self._context, f"closing {self._path}", ends_job=False):
+            if barrier is not None and not mpi.is_finalized:
+                barrier.wait()
+            self._file.close()
+
+    def _close_dropped(self) -> None:
+        if has_stopped() or is_stop(sys.exception()) or os.getpid() != self._process:
+            _left_open.append(self._file)
+        elif not mpi.is_finalized:
+            self.close()
 
 
 class MpiFileWriter:

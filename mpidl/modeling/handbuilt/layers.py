@@ -55,7 +55,8 @@ def _encode_attributes(layer: nn.Layer) -> tuple[Values, Values]:
     return attributes, state
 
 
-def _describe_layer(layer: nn.Layer, index_of: Callable[[nn.Layer], int]) -> StoredLayer:
+def describe_layer(layer: nn.Layer, index_of: Callable[[nn.Layer], int]) -> StoredLayer:
+    """Describe one layer. `index_of` returns the number of a layer among its arguments."""
     stored = StoredLayer(str(layer.name), type(layer).__name__, not is_builtin(layer))
     is_internal = stored.is_custom and type(layer).__module__.startswith("mpidl.")
     if is_internal or (not stored.is_custom and "forward" in vars(layer)):
@@ -92,7 +93,7 @@ def describe_network(model: nn.Model) -> StoredNetwork:
         constructed.add(indices[id(layer)])
         return indices[id(layer)]
 
-    stored = tuple(_describe_layer(layer, index_of) for layer in layers)
+    stored = tuple(describe_layer(layer, index_of) for layer in layers)
     problems = [
         f"layer {layer.name} ({layer.class_name}): {layer.problem}"
         for index, layer in enumerate(stored)

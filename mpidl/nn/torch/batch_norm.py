@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, cached_property
 from types import NoneType
 from typing import Any, NamedTuple, Protocol
 
@@ -27,6 +27,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from mpidl.log import logger
+from mpidl.nn.torch.norm_calls import NormCallLog
 from mpidl.nn.torch.norm_names import (
     COPY_MARK,
     find_calling_layer,
@@ -91,6 +92,10 @@ class NormReduction:
     lockstep = False
     gpu_calls = 0
 
+    @cached_property
+    def calls(self) -> NormCallLog:
+        return NormCallLog("set model.synchronized = false")
+
     def name_weight(self, weight: torch.Tensor | None) -> str:
         """Return the name of a layer that has no path in a registered module, or ""."""
         return ""
@@ -144,6 +149,7 @@ def global_batch_norm(
     name, module = find_calling_layer(weight if running_mean is None else running_mean)
     name = name or reduction.name_weight(weight)
     layer = repr(name) if name else f"with {x.shape[1]} channels"
+    reduction.calls.record(layer, len(x))
     call = _Call(layer, reduction.compare, *state, running_mean, running_var, momentum, eps)
     if is_weight_of(module, weight):
         return _normalize(x, weight, bias, call, reduction)

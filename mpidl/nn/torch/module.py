@@ -507,6 +507,7 @@ class TorchModule(Layer, PythonState):
             if train and self.needs_input_gradient:
                 inputs.requires_grad_()
             call = partial(self.arguments.call, self._run, inputs)
+            self._reduction.calls.begin_batch(len(x))
             self._run_forward(this, call, "the forward pass", train=train)
             y = self._to_array(this.result)
         if self.recalled is not None and self.arguments.needs_samples:

@@ -13,9 +13,10 @@ from mpidl.compat import differences
 from mpidl.log import logger
 from mpidl.optim import Adam, AdamW, Optimizer
 from mpidl.optim.sparse import SparseAdam
-from mpidl.sync.step_length import ESTIMATE_EVERY, estimate_noise, rate_factor
+from mpidl.sync.step_length import ESTIMATE_EVERY, describe_rate_factor, estimate_noise, rate_factor
 
 MOMENTUM_BYTES = 4 << 30  # limit of one server's momentum buffers
+_ADAMS = Adam, AdamW, SparseAdam
 
 
 def _momentum(optimizer: Optimizer) -> float:
@@ -46,6 +47,33 @@ class UpdateCorrections:
             self.warns = False
             differences.ASYNCHRONOUS_RATES.warn("asynchronous training")
 
+    def describe(
+        self,
+        optimizer: Optimizer | None,
+        *,
+        divides: bool,
+        nodes: int = 1,
+        looks_ahead: bool = False,
+    ) -> list[str]:
+        """Return a clause for each change that a strategy makes to the updates of `optimizer`.
+
+        Args:
+            divides: Whether the learning rate is divided by the number of workers.
+            nodes: The argument of `node_factor`, if the strategy calls it.
+            looks_ahead: Whether the strategy calls `look_ahead`.
+        """
+        clauses = []
+        divisor = self.workers / nodes if self.is_enabled else self.workers
+        if divides and divisor != 1:
+            clauses.append(f"each gradient is applied with lr / {divisor:.4g}")
+        if optimizer is None or not self.is_enabled:
+            return clauses
+        if type(optimizer) in _ADAMS and self.workers > 1:
+            clauses.append(describe_rate_factor(self.workers))
+        if looks_ahead and _momentum(optimizer) and (self.workers > 1 or self.overlap):
+            clauses.append("the workers get weights that are extrapolated along their momentum")
+        return clauses
+
     def node_factor(self, nodes: int) -> int:
         """Return the learning rate factor that compensates for averaging the nodes' models."""
         if not self.is_enabled or nodes == 1:
@@ -71,7 +99,7 @@ class UpdateCorrections:
         Args:
             sharers: Number of first-moment buffers among which the optimizer's steps are divided.
         """
-        if optimizer is None or type(optimizer) not in (Adam, AdamW, SparseAdam):
+        if optimizer is None or type(optimizer) not in _ADAMS:
             return 1.0
         if self.is_enabled and self.workers > 1 and self._calls % ESTIMATE_EVERY == 0:
             self._warn_once()

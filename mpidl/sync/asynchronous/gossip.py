@@ -110,6 +110,9 @@ class AsyncGossip(AsynchronousStrategy):
         self._is_claimed = True
         return number
 
+    def _describe_arithmetic(self) -> list[str]:
+        return self._corrections.describe(self.optimizer, divides=False)
+
     def apply_gradients(self, lr: float, update: Update) -> None:
         self._require_claim()
         self._is_claimed = False

@@ -190,6 +190,9 @@ class Hogwild(AsynchronousStrategy):
             others = self._node_counters.count_update(by=steps) - self._seen
             self.staleness[round(others / steps)] += steps
 
+    def _describe_arithmetic(self) -> list[str]:
+        return self._corrections.describe(self.optimizer, divides=True, nodes=self.group.node_count)
+
     def apply_gradients(self, lr: float, update: Update) -> None:
         nodes = self._corrections.node_factor(self.group.node_count)
         rate = lr * self._corrections.rate_factor(self.optimizer) * nodes / self.workers

@@ -13,7 +13,7 @@ from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section
-from mpidl.sync.step_length import LocalStepLength
+from mpidl.sync.step_length import LocalStepLength, describe_rate_factor
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.strategy import SynchronousStrategy, Update
 
@@ -64,6 +64,11 @@ class ParameterAveraging(SynchronousStrategy):
             with self._step_length.apply(self.optimizer, step) if corrects else nullcontext():
                 update()
         self.diverge()
+
+    def _describe_arithmetic(self) -> list[str]:
+        if self.run.recipe and self._step_length.find_adam(self.optimizer) is not None:
+            return [f"in local steps, {describe_rate_factor(self.context.size)}"]
+        return []
 
     def remember(self, scalars: StepScalars) -> StepScalars:
         """Store the failure and stop flags until the ranks next synchronize; return the rest."""

@@ -13,6 +13,7 @@ from mpidl.collectives.norm_order import SAME_PATH, hash_place
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
 from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
+from mpidl.nn.torch.norm_calls import NormCallLog
 from mpidl.nn.torch.norm_names import mark_weights
 from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
@@ -65,6 +66,11 @@ class _LoopReduction(NormReduction):
         """Return this rank's index and the number of ranks, unless only some have a GPU."""
         group = resolve_group(group_of(self._process_set)).group()
         return None if group.mixed else (group.rank, group.size)
+
+    @property
+    def calls(self) -> NormCallLog:
+        """Return the log of the loop's calls, unless the layer has its own process set."""
+        return batch_weights.norm_calls if self._process_set is None else NormCallLog("")
 
     @property
     def weight(self) -> float:  # type: ignore[override]

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from mpidl.nn.torch.norm_calls import NormCallLog
+
 _AMBIGUOUS = (
     "a batch is not divisible by the number of ranks, and this backward pass does not follow "
     "exactly one batch inside a for loop over the loader (batches were cached, prefetched, "
@@ -56,9 +58,14 @@ class WeightedEpoch:
 
 
 class BatchWeights:
-    """Tracks the current batch of each `SharedLoader`, to compute this rank's loss weight."""
+    """Tracks the current batch of each `SharedLoader`, to compute this rank's loss weight.
+
+    Attributes:
+        norm_calls: The calls of the batch norm layers that are synchronized over all ranks.
+    """
 
     def __init__(self) -> None:
+        self.norm_calls = NormCallLog("pass synchronized=False to use_all_ranks")
         self._epochs: list[WeightedEpoch] = []  # running; the last one yielded the current batch
         self._ended_uneven = False
         self._collective = ""
@@ -83,12 +90,14 @@ class BatchWeights:
         """Record that `epoch` has yielded a new global batch with `samples` samples."""
         epoch.samples = samples
         epoch.drawn += 1
+        self.norm_calls.begin_batch(len(local_range(samples, epoch.rank, epoch.ranks)))
         if not self._epochs or self._epochs[-1] is not epoch:
             self._epochs = [*(other for other in self._epochs if other is not epoch), epoch]
 
     def end_epoch(self, epoch: WeightedEpoch) -> None:
         """Stop tracking an epoch whose iterator has finished or was closed."""
         self._epochs = [other for other in self._epochs if other is not epoch]
+        self.norm_calls.begin_batch(0)
         self._ended_uneven = epoch.has_uneven_batch
 
     def forget_ended_epochs(self) -> None:

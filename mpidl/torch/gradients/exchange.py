@@ -23,6 +23,7 @@ from mpidl.fleet.pytorch import PYTORCH_ROUTES
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.nn import FlatParameters
+from mpidl.nn.ranks import describe_joined_norms, state_arithmetic
 from mpidl.nn.torch.batch_norm import NormReduction
 from mpidl.optim import RunState
 from mpidl.sync import AllReduce, AsynchronousStrategy, StepScalars, SynchronousStrategy
@@ -38,6 +39,7 @@ from mpidl.torch.ranks import ProcessSet, context_of, group_of
 from mpidl.torch.values import copy_optimizer_state, copy_parameters
 
 STRATEGIES = ("allreduce", "local_sgd", "gossip")
+COMPARED_LOSSES = 2  # the first loss of a closure alone may be equal because of the initialization
 
 
 def _check_strategy(settings: SyncConfig) -> None:
@@ -106,6 +108,7 @@ class GradientExchange(ABC):
         self._sends_early = False
         self._exchanges = 0
         self._were_identical: Callable[[], bool] | None = None  # see `_check_if_due`
+        self._losses_were_equal: list[bool] = []
         self._warnings: set[str] = set()
 
     @property
@@ -273,6 +276,9 @@ class GradientExchange(ABC):
         return StepScalars(count=1.0, present=self.weight, stop=stop)
 
     def _record(self, sums: StepScalars) -> None:
+        is_first = not self._exchanges and not dist.rank()
+        if is_first and (names := batch_weights.norm_calls.take_new_layers()):
+            state_arithmetic(describe_joined_norms(names, dist.size()))
         self._exchanges += 1
         if self._spans_world:
             stops.record(sums.stop)
@@ -334,7 +340,24 @@ class GradientExchange(ABC):
         local = loss.detach() if is_tensor else torch.tensor(loss, dtype=torch.float64)
         total = local * self.weight
         dist.all_reduce(total, "mean" if self.average else "sum", group=group_of(self.process_set))
+        if not self.average and self.context.is_root and self.context.size > 1:
+            self._state_summed_loss(local, total)
         return total if is_tensor else total.tolist()
+
+    def _state_summed_loss(self, local: torch.Tensor, total: torch.Tensor) -> None:
+        """Log that a closure's loss is summed, and warn if the closure seems to have summed it."""
+        ranks = self.context.size
+        state_arithmetic(f"the closure's loss and gradients are summed over {ranks} ranks")
+        if len(self._losses_were_equal) >= COMPARED_LOSSES or not local.is_floating_point():
+            return
+        tolerance = ranks * torch.finfo(local.dtype).eps
+        is_equal = bool(local.any()) and torch.allclose(total, local * ranks, tolerance, 0)
+        self._losses_were_equal.append(is_equal)
+        if self._losses_were_equal.count(True) == COMPARED_LOSSES:
+            self.warn(
+                f"the closure returns the same loss on all ranks, so the optimizer gets {ranks} "
+                "times that loss\n  what to do: return this rank's own loss, without an allreduce"
+            )
 
     # --- ranks that have joined ---
     def stand_in(self) -> None:

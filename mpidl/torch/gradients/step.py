@@ -9,6 +9,7 @@ from weakref import WeakValueDictionary, proxy
 
 import torch
 
+from mpidl.nn.ranks import state_arithmetic
 from mpidl.patches.private import graph_task_id
 from mpidl.sync import StepScalars
 from mpidl.sync.synchronous.averaging import ParameterAveraging
@@ -78,6 +79,9 @@ class StepExchange(GradientExchange):
         optimizer = self.tracked.optimizers[0]()
         if isinstance(optimizer, ADAMS):
             strategy._step_length.adam = TorchAdamSteps(proxy(optimizer))
+        if not self._exchanges and self.context.is_root:
+            for clause in strategy._describe_arithmetic():
+                state_arithmetic(f"{self.settings.strategy}: {clause}")
         flags = buffer.empty_flags(outdated=False)
         if averages_gradients:
             buffer.reclaim()

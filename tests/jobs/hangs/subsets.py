@@ -1,9 +1,13 @@
-"""A drawn program on subsets of four ranks, with the variables FOLDER, MODE and SEEDS."""
+"""A drawn program on subsets of four ranks, with the variables FOLDER, MODE and SEEDS.
+
+The bits of `seed // 6` put the training within a writer, a reader with MPI-IO and a window.
+"""
 
 import os
 import random
 import signal
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +17,7 @@ import mpidl
 from mpidl import collectives, data, fleet, nn, optim
 from mpidl.comm import watchdog
 from mpidl.comm.hangs import inquiry
+from mpidl.data.storage import hdf5
 
 TEAMS = [(0, 0, 1, 1), (0, 1, 2, 3), (0, 1, 1, 1), (0, 1, 0, 2)]
 
@@ -61,6 +66,48 @@ def train_member(part, folder, epochs, stop_step):
     return model.parameters.values
 
 
+def enter_blocks(stack, rng, seed, job, world):
+    """Open resources of all ranks. Return functions that then pass an array through them."""
+
+    def enter_writer():
+        writer = data.ShardWriter(f"{seed}-results", comm=comm, append=True)
+        stack.enter_context(writer).resume()
+
+        def use(x):
+            writer.append(x=np.resize(x, (1, 8)))
+            if is_explicit:
+                writer.commit(done=True)
+            return x
+
+        return use
+
+    def enter_reader():
+        with data.ShardWriter(f"{seed}-inputs", comm=comm, shared=True, overwrite=True) as writer:
+            writer.append(x=np.full((2, 1), job.rank + 1.0))
+        driver = "mpio" if hdf5.is_parallel() else "posix"
+        reader = data.Reader(f"{seed}-inputs", comm=comm, driver=driver)
+        if is_explicit:
+            stack.callback(reader.close)  # as in a `finally`
+        elif rng.random() < 0.5:  # else it is dropped
+            stack.enter_context(reader)
+        return lambda x: x * reader.read([(job.rank, job.rank + 1)])["x"].item()
+
+    def enter_window():
+        window = collectives.Window(comm, 1, np.int64)
+        window.fetch_and_add(job.rank, increment=job.rank + 1)
+        job.barrier()
+        if is_explicit:  # else at the program's exit
+            stack.callback(window.free)
+        return lambda x: x + window.fetch((job.rank + 1) % 4)
+
+    blocks = [enter_writer, enter_reader, enter_window]
+    chosen = [block for index, block in enumerate(blocks) if seed // 6 >> index & 1]
+    rng.shuffle(chosen)
+    comm = rng.choice([job, world])
+    is_explicit = rng.random() < 0.5
+    return [enter() for enter in chosen]
+
+
 def run(seed, *, must_stop):
     rng = random.Random(seed)
     world = MPI.COMM_WORLD.Dup()
@@ -75,16 +122,20 @@ def run(seed, *, must_stop):
     rng.shuffle(lengths)
     stop_step = rng.randrange(3, 10)  # the shortest member finishes, and the longest does not
     is_late = member == rng.choice(teams)
-    time.sleep(1.5 * (is_late and must_stop))
-    weights = train_member(
-        part, f"{seed}-{member}", lengths[member], stop_step if must_stop else -1
-    )
-    result = np.concatenate([result, weights])
-    comm = rng.choice([job, world])
-    if seed % 3 == 0:
-        collectives.all_reduce(result, comm=comm)
-    elif seed % 3 == 1:
-        result = collectives.all_gather_rows(result[job.rank :], comm=comm)
+    with ExitStack() as stack:
+        uses = enter_blocks(stack, rng, seed, job, world)
+        time.sleep(1.5 * (is_late and must_stop))
+        weights = train_member(
+            part, f"{seed}-{member}", lengths[member], stop_step if must_stop else -1
+        )
+        result = np.concatenate([result, weights])
+        for use in uses:
+            result = use(result)
+        comm = rng.choice([job, world])
+        if seed % 3 == 0:
+            collectives.all_reduce(result, comm=comm)
+        elif seed % 3 == 1:
+            result = collectives.all_gather_rows(result[job.rank :], comm=comm)
     np.save(f"result-{seed}-{job.rank}.npy", result)
 
 

@@ -1,10 +1,12 @@
 """Programs in which only some ranks communicate, stop or find a fault."""
 
+import re
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from mpidl.data import Reader
 from mpidl.errors import LOST, STOPPED
 from tests.jobs.hangs.programs import HEAD
 from tests.jobs.helpers import finish, start
@@ -23,13 +25,13 @@ def run(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", [0, 6, 12])
+@pytest.mark.parametrize("first", range(0, 48, 6))
 def test_drawn_programs_resume_to_their_uninterrupted_results(first, tmp_path):
     def run_seeds(folder, mode, status, *seeds):
         given = {"FOLDER": str(tmp_path / folder), "MODE": mode, "SEEDS": " ".join(map(str, seeds))}
         ended = finish(start(4, "python", PROGRAM, MPIDL_WATCHDOG="", **given))
         assert ended.status == status, (seeds, ended.err)
-        assert "mpidl: warning" not in ended.err and "mpidl: error" not in ended.err, ended.err
+        assert not re.search(r"mpidl: (error|warning: (?!\d+ uncommitted))", ended.err), ended.err
 
     seeds = range(first, first + 6)
     run_seeds("whole", "finish", 0, *seeds)
@@ -42,6 +44,37 @@ def test_drawn_programs_resume_to_their_uninterrupted_results(first, tmp_path):
     assert len(results) == 4 * len(seeds)
     for file in results:
         np.testing.assert_array_equal(np.load(tmp_path / "resumed" / file.name), np.load(file))
+    for folder in tmp_path.glob("whole/*-results"):
+        with Reader(folder) as whole, Reader(tmp_path / "resumed" / folder.name) as resumed:
+            assert len(whole) == len(resumed) == 4
+            np.testing.assert_array_equal(resumed.read([(0, 4)])["x"], whole.read([(0, 4)])["x"])
+
+
+@pytest.mark.ci("writer.commit()")
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "others",
+    [
+        "writer.commit()",
+        "pass",
+        "while True: writer.append(x=x[None]); time.sleep(0.01)",
+        "collectives.barrier(comm=job)",
+    ],
+)
+def test_a_stop_within_a_writer_reaches_the_others_as_a_stop(others, run, tmp_path):
+    code = f"""from mpidl.data.prepare.growing import meeting
+meeting.STOP_SECONDS = meeting.POLL_SECONDS = 0.2
+job = init()
+with data.ShardWriter({str(tmp_path / "data")!r}, append=True) as writer:
+    writer.append(x=x[None])
+    writer.commit()
+    if rank == 1: sys.exit(fleet.STOPPED)
+    {others}
+print("continued")"""
+    ended = run(code)
+    assert (ended.status, ended.out) == (STOPPED, ""), ended.err
+    assert "Traceback" not in ended.err and "mpidl: error" not in ended.err
+    assert (tmp_path / "data").exists()
 
 
 @pytest.mark.core

@@ -91,6 +91,13 @@ def test_a_script_that_srun_has_not_started_is_tried_again(probes, srun, status,
     assert len((tmp_path / "starts").read_text()) == MAX_IDLE
 
 
+@pytest.mark.parametrize("number", [signal.SIGSEGV, signal.SIGILL, signal.SIGABRT])
+def test_a_crash_at_the_start_is_not_blamed_on_srun(number, capsys):
+    assert run_script(f"exit {128 + number}") == (128 + number, "")
+    log = capsys.readouterr().err
+    assert signal.strsignal(number) in log and "srun" not in log
+
+
 @pytest.mark.parametrize(
     ("code", "more", "status"),
     [(": >job.leader", {}, 137), (":", {"wrapper": "container"}, 137), (":", {}, 1)],

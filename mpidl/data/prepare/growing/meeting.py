@@ -15,7 +15,7 @@ from mpidl.comm.protected import start_barrier
 from mpidl.data.prepare.growing.states import RankStatus
 from mpidl.data.storage.stalls import StallReporter
 from mpidl.environment import WATCHDOG
-from mpidl.errors import DataError
+from mpidl.errors import STOPPED, DataError
 from mpidl.files import sharedfs
 from mpidl.log import logger
 
@@ -23,8 +23,16 @@ FAILED = "failed"  # a file beside the journals, by which one rank stops the oth
 POLL_SECONDS = 5.0  # between a rank's checks for that file
 FAILURE_SECONDS = 60.0  # for which a rank with an error waits for the others
 LEAVING = "the end of the block"
+STOPPING = "a stop"  # the end of the block, by an exit with the status `STOPPED`
+STOP_SECONDS = 10.0  # in which the others may save their own work, before `poll` stops them too
 FILE_CALLS = "file calls"  # a rank that is slow in these reports itself
 SPIN_SECONDS = 0.0002  # a shorter wait does not repay a sleep
+
+
+class SharedStop(SystemExit):
+    """Ends the program on all ranks of a writer, because one of them has stopped."""
+
+    agreed = True  # as for an `MpidlError`
 
 
 class WriterRanks:
@@ -65,11 +73,13 @@ class WriterRanks:
         return self.stalls.watch(f"with the other ranks in {call} of {self._folder}", timeouts=2)
 
     def poll(self, work: Path) -> None:
-        """Raise DataError if another rank has failed. Not collective."""
+        """Raise DataError if another rank has failed, or exit if it has stopped. Not collective."""
         if self.context.size > 1 and time.monotonic() - self._polled > POLL_SECONDS:
             self._polled = time.monotonic()
             with suppress(OSError):
                 if sharedfs.exists(work / FAILED):
+                    if (work / FAILED).read_bytes() == STOPPING.encode():
+                        raise SystemExit(STOPPED)
                     self.status = RankStatus.STOPPED
         if self.status is RankStatus.STOPPED:
             raise DataError("another rank has failed", file=self._folder, remedy="see its error")
@@ -79,15 +89,23 @@ class WriterRanks:
 
         They never arrive if they wait for a failed rank in the simulation's own communication.
         That rank therefore raises its error alone after a while, which ends the job.
+
+        Raises:
+            SharedStop: A rank passes the call `STOPPING`, and none has failed.
         """
         if self.status is RankStatus.STOPPED:
             failure = None
         if failure is not None:
             with suppress(OSError):
                 (work / FAILED).touch()
-        self._wait(call, failure)
+        if call == STOPPING and failure is None:
+            self._wait_to_stop(work)
+        else:
+            self._wait(call, failure)
         self.context.raise_on_all(failure, f"writing {self._folder}")
         calls = self.context.allgather_object(call, str)
+        if STOPPING in calls:
+            raise SharedStop(STOPPED)
         for rank in (rank for rank, other in enumerate(calls) if other != calls[0]):
             raise DataError(
                 f"rank 0 has reached {calls[0]}, but rank {rank} has reached {calls[rank]}",
@@ -103,6 +121,24 @@ class WriterRanks:
         # This wait ends by itself and then shows the failure, so it is counted but is no deadlock.
         if failure is not None:
             self._await_barrier(call, failure)
+
+    def _wait_to_stop(self, work: Path) -> None:
+        """Wait for the other ranks. The watchdog ends the job if they wait for this rank."""
+        limit = (mpi.set_limit(None) or math.inf) if WATCHDOG.value else FAILURE_SECONDS
+        with self._meeting.during(f"ShardWriter ({LEAVING})"):
+            barrier = start_barrier(self.context.comm)
+            start = time.monotonic()
+            is_announced = False
+            while not barrier.Test():
+                waited = time.monotonic() - start
+                if waited > STOP_SECONDS and not is_announced:
+                    is_announced = True
+                    with suppress(OSError):
+                        (work / FAILED).write_text(STOPPING)
+                if waited > limit:
+                    self.status = RankStatus.ALONE
+                    raise SystemExit(STOPPED)
+                time.sleep(0.001)
 
     def _await_barrier(self, call: str, failure: Exception | None) -> None:
         limit = mpi.set_limit(None) or math.inf

@@ -81,6 +81,11 @@ class ServerStrategy(AsynchronousStrategy):
     def training_ranks(cls, options: Any, ranks: int) -> int:
         return int(ranks - options.servers)
 
+    def _describe_arithmetic(self) -> list[str]:
+        if isinstance(self, ParameterServer) and self.options.bound == 0:  # it averages
+            return []
+        return self._corrections.describe(self.optimizer, divides=True, looks_ahead=True)
+
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
         """Also check that at least one rank is left as a worker."""

@@ -1,0 +1,123 @@
+"""Closures under Horovod's optimizer, its copies, and batch norm in small groups."""
+
+import copy
+import pickle
+from contextlib import nullcontext
+
+import pytest
+
+from mpidl.errors import ConfigError
+from mpidl.log import logger
+from mpidl.nn.ranks import state_arithmetic
+from tests.support.raising import raises
+
+torch = pytest.importorskip("torch")
+import mpidl.torch as hvd  # noqa: E402
+from mpidl.nn.torch.norm_calls import NormCallLog  # noqa: E402
+from mpidl.torch.batches.weights import batch_weights  # noqa: E402
+
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
+
+
+@pytest.fixture
+def logged(monkeypatch):
+    """Return a function that counts the messages of rank 0 that contain a term."""
+    hvd.init()
+    texts = []
+    for level in ("notice", "warning", "shared_warning"):
+        monkeypatch.setattr(logger, level, texts.append)
+    monkeypatch.setattr(batch_weights, "norm_calls", NormCallLog("synchronized=False"))
+    state_arithmetic.cache_clear()
+    yield lambda term: hvd.broadcast_object(sum(term in text for text in texts))
+    hvd.shutdown()
+
+
+def fit(op=None, *, synchronizes=False, skips=False, reduces_loss=False):
+    torch.manual_seed(0)
+    x = torch.randn(24, 3, dtype=torch.float64)
+    net = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.Tanh()).double()
+    optimizer = torch.optim.LBFGS(net.parameters(), max_iter=4, line_search_fn="strong_wolfe")
+    part = x
+    if op is not None:
+        part = x[hvd.rank() :: hvd.size()]
+        optimizer = hvd.DistributedOptimizer(optimizer, net.named_parameters(), op=op)
+
+    def closure():
+        optimizer.zero_grad()
+        loss = (net(part) - part[:, :2].sin()).square().sum() / len(x if op == hvd.Sum else part)
+        loss.backward()
+        if synchronizes:
+            optimizer.synchronize()
+        return hvd.allreduce(loss.detach(), op=op) if reduces_loss else loss
+
+    for _ in range(2):
+        with optimizer.skip_synchronize() if skips else nullcontext():
+            optimizer.step(closure)
+    return torch.cat([p.detach().ravel() for p in net.parameters()])
+
+
+@pytest.mark.parametrize("op", [hvd.Sum, hvd.Average])
+@pytest.mark.parametrize("skips", [False, True])
+@pytest.mark.parametrize("synchronizes", [False, True])
+def test_a_closure_is_reduced_once_or_warns(op, synchronizes, skips, logged):
+    is_right = torch.allclose(fit(op, synchronizes=synchronizes, skips=skips), fit(), atol=1e-9)
+    is_repeated = op == hvd.Sum and synchronizes and not skips
+    assert is_right != is_repeated
+    assert logged("what to do") == logged("skip_synchronize") == is_repeated
+    assert logged("are summed over 3 ranks") == (op == hvd.Sum)
+
+
+@pytest.mark.parametrize("op", [hvd.Sum, hvd.Average])
+def test_a_loss_that_is_summed_twice_gets_a_warning(op, logged):
+    fit(op, reduces_loss=True)
+    assert logged("same loss on all ranks") == (op == hvd.Sum)
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))])
+def test_a_copied_optimizer_works_after_it_is_wrapped_again(duplicate, logged):
+    def step(net, optimizer):
+        optimizer.zero_grad()
+        net(torch.full((2,), hvd.rank() + 1.0)).square().sum().backward()
+        optimizer.step()
+
+    net = torch.nn.Linear(2, 1)
+    optimizer = hvd.DistributedOptimizer(torch.optim.Adam(net.parameters()))
+    step(net, optimizer)
+    twin, copied = duplicate((net, optimizer))
+    with raises(ConfigError, match="DistributedOptimizer"):
+        step(twin, copied)
+    step(twin, hvd.DistributedOptimizer(copied))
+    step(net, optimizer)
+    assert torch.equal(twin.weight, net.weight)
+
+
+class Groups(torch.nn.Module):
+    def __init__(self, divide):
+        super().__init__()
+        self.inner = torch.nn.BatchNorm1d(2)
+        self.divide = divide
+
+    def forward(self, x):
+        return torch.cat([self.inner(group) for group in self.divide(x)])
+
+
+DIVISIONS = {
+    "whole": lambda x: [x],
+    "twice": lambda x: [x, x.square()],
+    "split": lambda x: x.split(4),
+    "chunk": lambda x: x.chunk(2),
+}
+
+
+@pytest.mark.parametrize("division", DIVISIONS)
+@pytest.mark.parametrize("synchronized", [False, True])
+def test_ghost_batch_norm_gets_a_warning(division, synchronized, logged):
+    torch.manual_seed(0)
+    net = Groups(DIVISIONS[division])
+    sgd = torch.optim.SGD(net.parameters(), 0.1)
+    loader = torch.utils.data.DataLoader(torch.randn(48, 2), batch_size=24)
+    for x in hvd.use_all_ranks(net, sgd, loader, quiet=False, synchronized=synchronized):
+        net(x).exp().mean().backward()
+        sgd.step()
+    assert logged("batch norm 'inner' joins the samples of 3 ranks") == synchronized
+    assert logged("synchronized=False") == (synchronized and division in ("split", "chunk"))
