@@ -215,7 +215,8 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
     newest_damaged: Path | None = None
     remedy: str = MessageText("train without ", Option("--resume"))
     if not paths and (folder / BEST).exists():
-        remedy = MessageText("use the best one: ", Option("--resume-from", str(folder / BEST)))
+        best = Option("--resume-from", str(folder / BEST))
+        remedy = MessageText("use the best one: ", best, " instead of ", Option("--resume"))
     for path in paths:
         try:
             loaded = load(path)

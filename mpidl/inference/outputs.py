@@ -133,7 +133,7 @@ class Output(ABC):
 
     def error(self, what: str, remedy: str = "") -> ConfigError:
         """Return an error that names this output."""
-        remedy = remedy or f"omit it, or choose another of {', '.join(OUTPUTS)}"
+        remedy = remedy or "omit it; without --output, the task's usual outputs are written"
         return ConfigError(f"the output {self.name!r} {what}", option=SETTING, remedy=remedy)
 
 

@@ -68,8 +68,8 @@ class Ties:
                     f"the layers that share the tied parameter {name} must not be in two pipeline "
                     "stages of the same rank",
                     setting="parallel.chunks",
-                    remedy="set parallel.chunks = 1, or choose other stage boundaries "
-                    "(parallel.cut_at)",
+                    remedy="set parallel.chunks = 1 and parallel.cut_at = [], or choose a "
+                    "parallel.cut_at that puts these layers on different ranks",
                 )
             shared.append(tuple(name for name in tied if name in here))
             borrowed.append(tuple(s for name, s in tied.items() if name not in {*here, *copied}))

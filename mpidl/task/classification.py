@@ -182,7 +182,10 @@ def count_classes(field: Field, name: str, where: str) -> int:
         file=where,
         column=name,
         remedy=MessageText(
-            Phrase("shard_again", "shard the data again"), " with ", Option("--label", name)
+            Phrase("shard_again", "shard the data again"),
+            " with ",
+            Option("--label", name),
+            ", and omit a former label with --read NAME=drop, or it becomes an input",
         ),
     )
 

@@ -93,7 +93,7 @@ class LanguageModel(Task):
                 f"a sequence needs at least 2 tokens for next-token prediction, but the samples "
                 f"have {field.shape[0]} token(s)",
                 file=where,
-                remedy="shard the text again with a larger --window",
+                remedy="store a whole sequence in each sample, or run 'mpidl shard FILE.txt'",
             )
         vocabulary = options.vocabulary or field.classes
         if not vocabulary:

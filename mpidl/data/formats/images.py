@@ -198,7 +198,8 @@ def _masked(folder: Path, masks: Path, reader: ImageReader) -> Source:
             "the mask folder holds the images too: images and masks must be separate",
             file=masks,
             option="--masks",
-            remedy="move the masks into a folder of their own",
+            remedy="move the masks into a folder of their own, and give that to --masks; the mask "
+            "of an image NAME.jpg must be called NAME.png or NAME_mask.png",
         )
     if not images:
         reject_recipe_format(folder)

@@ -11,6 +11,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, Role, SeriesPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.labels import (
@@ -23,7 +24,7 @@ from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.questions import STACKING, or_opener, suggest_opener
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import CLOCKS
-from mpidl.data.sources.source import Roles, Source, read_keys, read_values
+from mpidl.data.sources.source import LABEL_NAMES, Roles, Source, read_keys, read_values
 from mpidl.errors import DataError
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
@@ -176,7 +177,18 @@ def _with_named(
             for name, entry in source.fields.items()
             if entry.role == "feature" and name not in {*named, *known}
         }
-    return source.with_metadata({name: {"role": role} for name, role in named.items()})
+    source = source.with_metadata({name: {"role": role} for name, role in named.items()})
+    # A field such as "y" has only now lost the role of the label. Released programs may use it.
+    unnamed = [name for name in source.fields if features and name not in named]
+    notes = [
+        WarningText(
+            f"{name!r} is an input too, although --feature does not name it\n  what to do: omit it "
+            f"with {write_option('--read', name, 'drop')}, or name it with --feature"
+        )
+        for name in unnamed
+        if name.lower() in LABEL_NAMES and source.fields[name].role == "feature"
+    ]
+    return replace(source, notes=(*source.notes, *notes))
 
 
 def _require_field(name: str, fields: Collection[str], role: Role, where: str) -> str:

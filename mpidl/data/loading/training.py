@@ -304,7 +304,9 @@ class Draw:
             shares = apportion(total, self.weights)
         for reader, size, share in zip(readers, sizes, shares, strict=False):
             if share and not size:
-                raise _no_samples_error("the dataset has no sample", reader, "data.train")
+                raise _no_samples_error(
+                    "the dataset has no sample", reader, "data.train", "remove it from data.train"
+                )
         if members is None:
             return Strata(shares, sizes)
         draws = [
@@ -321,18 +323,18 @@ class Draw:
             missing = int(np.argmin(counts))
             known = f" ({names[missing]})" if missing < len(names) else ""
             what = f"class {missing}{known} of {self.label!r} has no sample"
-            raise _no_samples_error(what, reader, "data.balance")
+            raise _no_samples_error(what, reader, "data.balance", 'set data.balance = "none"')
         power = 0.5 if self.balance == "sqrt" else 0.0
         return apportion(share, np.where(counts > 0, counts**power, not share))
 
 
-def _no_samples_error(what: str, reader: Reader, setting: str) -> DataError:
+def _no_samples_error(what: str, reader: Reader, setting: str, change: str) -> DataError:
     return DataError(
         f"{what}, so no training samples can be drawn from it",
         where=str(reader.folder),
         setting=setting,
         file=reader.folder,
-        remedy=f"add samples, or change {setting}",
+        remedy=f"add samples, or {change}",
     )
 
 

@@ -25,7 +25,7 @@ from mpidl.data.sources.layout.dates import (
     read_period,
     read_time_variable,
 )
-from mpidl.data.sources.layout.picking import describe_axes
+from mpidl.data.sources.layout.picking import describe_axes, list_axis_names
 from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
 from mpidl.data.sources.series_order import find_clock, read_column, read_times
 from mpidl.data.sources.source import Source, read_keys
@@ -84,11 +84,15 @@ def _find_dimension(source: Source, pick: AxisPick, where: str) -> SelectableDim
             source, pick.dimension
         )
     if dimension is None:
+        names = [*list_axis_names(source, pick.field), *([] if pick.field else ["sample"])]
+        remedy = "name the axes of the arrays with --axes (docs/reference/hdf5.md#axes)"
+        if names:
+            remedy = f"--isel can select along {', '.join(names)}; for other axes, {remedy}"
         raise DataError(
             f"{pick.written} names no axis; the samples have {describe_axes(source)}",
             file=where,
             option=pick.option,
-            remedy="name one of these, or time; --axes names the axes of arrays",
+            remedy=remedy,
         )
     return replace(dimension, has_samples=True)
 

@@ -474,7 +474,9 @@ def _report_empty(name: str, field: Field, elements: Any) -> None:
         raise DataError(
             what,
             column=name,
-            remedy=MessageText("exclude it by naming the others with ", Option("--feature")),
+            remedy=MessageText(
+                "omit it with --read NAME=drop, or name the others with ", Option("--feature")
+            ),
         )
     if field.columns:
         logger.info(f"{what}: the mean of all columns is imputed")

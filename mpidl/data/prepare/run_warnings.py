@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from mpidl.data.prepare.dated import find_times, select_samples
 from mpidl.data.prepare.split_choice import SplitChoice
@@ -105,6 +107,17 @@ def _describe_mixing(
     return ""
 
 
+def _read_scalar_features(steps: Source) -> Iterator[NDArray[Any]]:
+    """Yield each feature with one number per step, be it a field or a column of a table."""
+    for name, field in steps.fields.items():
+        if field.role == "feature" and not field.shape:
+            yield steps.read_field(name, 0, steps.samples)
+        for column in field.columns if field.role == "feature" else ():
+            if (steps.plan or OPEN).column(column).kind == "number":
+                with suppress(KeyError):
+                    yield read_keys(steps, column)
+
+
 def _describe_leads(
     steps: Source, ordered: WindowPlaces, cut: WindowedSeries, *, is_dated: bool
 ) -> str:
@@ -119,11 +132,9 @@ def _describe_leads(
     low, high = np.quantile(leads, [0.05, 0.95]) if len(leads) else (0, 0)
     if not high > MAX_LEAD_RATIO * low > 0:
         return ""
-    for name, field in steps.fields.items():
-        if field.role == "feature" and not field.shape:
-            values = steps.read_field(name, 0, steps.samples)[ordered.numbers[starts]]
-            if np.allclose(values, leads, rtol=0.25, atol=0):
-                return ""  # the model gets the lead time
+    for values in _read_scalar_features(steps):
+        if np.allclose(values[ordered.numbers[starts]], leads, rtol=0.25, atol=0):
+            return ""  # the model gets the lead time
     return (
         f"the lead times of the windows range from {leads.min():.3g} to {leads.max():.3g}"
         f"{' s' * is_dated}, but a model takes them for equal; store the lead time as a field and "

@@ -12,10 +12,11 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays, is_one_hot
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.places import PLACE_NAMES
+from mpidl.data.sources.questions import ONE_LABEL
 from mpidl.data.sources.selection import HELD_BYTES, reordered, subset
 from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import MessageText, Option
+from mpidl.messages import MessageText
 
 READ_BYTES = 32 << 20  # bytes of samples per read of their labels
 RUN_BYTES, GROUP_RUNS = 64 << 10, 1024  # a large source is shuffled in runs, then within groups
@@ -180,7 +181,8 @@ def read_groups(source: Source, name: str) -> Indices:
     try:
         return np.unique(read_keys(source, name), return_inverse=True)[1]
     except KeyError:
-        columns = [*(source.plan.columns if source.plan else ()), *source.fields]
+        columns = [*(source.plan.columns if source.plan else ())]
+        columns += [key for key, field in source.fields.items() if not field.shape]
         columns += [*source.places.ids, *PLACE_NAMES] if source.places else []
         raise DataError(
             f"there is no column {name!r} with one value for each sample",
@@ -232,9 +234,7 @@ def read_classes(source: Source, start: int, stop: int) -> Indices:
             "the split cannot be stratified: that needs exactly one label with class indices, but "
             f"the labels are: {', '.join(labels) or 'none'}",
             option="--stratify",
-            remedy=MessageText(
-                "name the class label with ", Option("--label"), ", or remove --stratify"
-            ),
+            remedy=MessageText("remove --stratify; or, for classes, ", ONE_LABEL),
         )
     ((name, label),) = labels.items()
     if math.prod(label.shape) > 1:

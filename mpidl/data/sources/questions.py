@@ -11,6 +11,10 @@ from mpidl.messages import MessageText, Option, Phrase, parts_of
 RECIPES_PAGE = "docs/reference/recipes.md"
 STACKING = ("stack the dimensions", "columns-of-a-grid")  # arguments of `suggest_opener`
 IMPUTE = Option("--missing", "mean")
+# Without its second part, the other labels would become inputs of the model.
+ONE_LABEL = MessageText(
+    "name one label with ", Option("--label"), ", and omit each other one with --read NAME=drop"
+)
 _ANSWER = "answer"  # a phrase that all front ends print as it is
 
 

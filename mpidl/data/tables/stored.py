@@ -191,8 +191,11 @@ def lists_to_array(column: Any, name: str, where: str) -> NDArray[Any]:
     kind = column.type
     if not is_number_type(kind):
         raise unusable_type(kind, name, where)
+    if column.null_count and arrow.types.is_floating(kind):  # pandas writes NaN as null
+        column = column.fill_null(float("nan"))
     if column.null_count:
-        raise error(f"a list in column {name!r} has a null", "replace the nulls with NaN")
+        remedy = "store the lists as floats, in which a null is a missing value"
+        raise error(f"a list in column {name!r} has a null", remedy)
     if arrow.types.is_decimal(kind):
         column = column.cast(arrow.float64())
     return to_numpy(column).reshape(rows, *(shape or lists))

@@ -275,6 +275,13 @@ class PredictionFile:
             )
         return known
 
+    def _has_results(self) -> bool:
+        """Return whether an interrupted prediction may have finished any sample."""
+        if self._parts.folder.is_dir() and any(self._parts.folder.iterdir()):
+            return True
+        with hdf5.open_file(self.path) as file:
+            return DONE not in file or bool(file[DONE][()].any())
+
     def _can_resume(self) -> bool:
         """Return whether the finished chunks can be trusted; raise for a different prediction."""
         known = self._read_about()
@@ -290,6 +297,8 @@ class PredictionFile:
         harmless = {"batch_size"} | ({"truncate"} - known.keys())
         lacks_ids = not self._needs_notes and other == ["columns"]
         if set(other) - harmless and not lacks_ids:
+            if not self._has_results():  # it has failed at once, and the user has corrected that
+                return False
             raise OtherPrediction(
                 f"this file belongs to an interrupted prediction with another {', '.join(other)}",
                 file=self.path,

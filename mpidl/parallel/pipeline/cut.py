@@ -6,7 +6,7 @@ import copy
 import math
 import time
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, pairwise
 
 import numpy as np
 
@@ -51,7 +51,8 @@ def cut_layers(
         raise ConfigError(
             f"the model has {len(costs)} layer(s) with parameters, too few for {stages} stages",
             setting=SETTING,
-            remedy=f"set {SETTING} to at most {len(costs)}, or choose a deeper model",
+            remedy=f"set {SETTING} times parallel.chunks to at most {len(costs)}, or choose a "
+            "deeper model",
         )
     edges = [*starts, len(layers)]
     return [range(edges[part.start], edges[part.stop]) for part in balance(costs, stages)]
@@ -86,23 +87,28 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
     known = [layer.name for layer in layers]
     places = [known.index(name) if name in known else -1 for name in names]
     edges = [0, *places, len(layers)]
+    owns = [any(spec.trainable and not spec.tied for spec in specs) for specs in declared]
+    # A cut before any of these layers leaves parameters on both sides.
+    cuts = list(compress(known, owns))[1:]
+    remedy = f"name {stages - 1} of these layers, in their order: {', '.join(cuts)}"
+    if len(cuts) < stages - 1:
+        remedy = f"remove parallel.cut_at, and use at most {len(cuts) + 1} stage(s)"
     if len(names) != stages - 1 or any(low >= high for low, high in pairwise(edges)):
         raise ConfigError(
             f"parallel.cut_at must name, in order, the first layer of each of the {stages - 1} "
             f"stage(s) after the first, but it names {', '.join(names)}",
             setting="parallel.cut_at",
-            remedy=f"name {stages - 1} of these layers, in their order: {', '.join(known[1:])}",
+            remedy=remedy,
             agreed=True,
         )
     ranges = [range(low, high) for low, high in pairwise(edges)]
     for part in ranges:
-        specs = [spec for index in part for spec in declared[index]]
-        if not any(spec.trainable and not spec.tied for spec in specs):
+        if not any(owns[index] for index in part):
             raise ConfigError(
                 f"the pipeline stage with the layers {', '.join(known[index] for index in part)} "
                 "has no parameters of its own to train",
                 setting="parallel.cut_at",
-                remedy="move these layers to the previous or the next stage",
+                remedy=remedy,
                 agreed=True,
             )
     return ranges

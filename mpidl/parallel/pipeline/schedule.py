@@ -86,7 +86,8 @@ def interleaved(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> I
         raise ConfigError(
             f"{micro_batches} micro-batch(es) cannot be interleaved on {ranks} ranks",
             setting="train.micro_batches",
-            remedy=f'choose a multiple of {ranks} for each replica, or parallel.schedule = "1f1b"',
+            remedy=f"choose a multiple of {ranks} for each replica, or set parallel.schedule = "
+            '"1f1b" and parallel.chunks = 1',
             agreed=True,
         )
     order = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -283,9 +284,10 @@ def choose_verification(config: Config) -> ChecksumPolicy:
 
 def _check_local(place: str) -> None:
     if is_remote(place):
+        folder = '"\\$TMPDIR"' if os.environ.get("TMPDIR") else "/tmp"
         raise ConfigError(
             f"{place} is a URL, so the dataset must be copied to the nodes first",
             setting="data",
             file=place,
-            remedy='name a folder for the copies: --set stage.folder="\\$TMPDIR"',
+            remedy=f"name a node-local folder for the copies: --set stage.folder={folder}",
         )

@@ -104,6 +104,42 @@ def test_what_cannot_be_divided_is_refused(
     expect(train(run_folder, ranks, *settings), wanted)
 
 
+TIED = """
+from mpidl import nn
+
+def build(input_shape, outputs):
+    table = nn.Embedding(256, 8)
+    tied = nn.Dense(256, bias=False, tied=table)
+    return [table, nn.Dense(8), tied, nn.Dense(8), nn.Dense(256)]
+"""
+
+
+@pytest.mark.parametrize(
+    ("mistake", "remedy", "settings"),
+    [
+        (
+            'parallel.cut_at=["dense1","dense2","dense4"]',
+            "parallel.chunks = 1 and parallel.cut_at = []",
+            ["parallel.chunks=1", "parallel.cut_at=[]"],
+        ),
+        ("parallel.chunks=4", "times parallel.chunks to at most 4", ["parallel.chunks=2"]),
+    ],
+    ids=["tied", "stages"],
+)
+def test_the_remedies_of_interleaved_stages(tmp_path, mistake, remedy, settings):
+    (tmp_path / "net.py").write_text(TIED)
+    (tmp_path / "a.txt").write_text("a b c " * 50)
+    mpidl(1, "shard", str(tmp_path / "a.txt"), "--window=8", f"--out={tmp_path}/data")
+    (tmp_path / "run.toml").write_text(
+        f'data.train = "{tmp_path}/data"\nmodel.name = "{tmp_path}/net.py:build"\n'
+        f'train = {{epochs = 1, global_batch = 8, output = "{tmp_path}/run"}}\n'
+        'parallel = {pipeline = 2, chunks = 2, schedule = "interleaved"}\n'
+    )
+    expect(train(tmp_path, 2, mistake), remedy)
+    job = train(tmp_path, 2, mistake, *settings)
+    assert job.status == 0, job.err
+
+
 def test_a_loss_that_is_not_finite_is_said_once(run_folder: Path) -> None:
     simulated = "--simulate", "nan:1@step=3"
     expect(train(run_folder, 2, "parallel.pipeline=2", flags=simulated), "not finite")

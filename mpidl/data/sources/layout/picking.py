@@ -46,6 +46,17 @@ def describe_axes(source: Source) -> str:
     return ", ".join(parts)
 
 
+def list_axis_names(source: Source, field: str = "") -> list[str]:
+    """Return the names with which a selection finds an axis of a field; "" means any field."""
+    names = [
+        axis
+        for name, entry in source.fields.items()
+        for axis in (*source.grid(name).names, *(entry.axis_names or ()))
+        if axis and field in ("", name) and find_axis(source, name, axis) is not None
+    ]
+    return list(dict.fromkeys(names))
+
+
 def apply_picks(source: Source, specified: ReadingPlan, where: str, *, by_position: bool) -> Source:
     """Return the source with the selected parts of its samples, and a plan that records them.
 
@@ -60,7 +71,8 @@ def apply_picks(source: Source, specified: ReadingPlan, where: str, *, by_positi
             pick = structs.replace(pick, among=None)
         if pick.field and pick.field not in source.fields and not pick.length:
             what = f"{pick.written} names no field; the files have {describe_axes(source)}"
-            raise DataError(what, file=where, option=pick.option, remedy="name one of these")
+            remedy = f"before the colon, write one of {', '.join(source.fields)}"
+            raise DataError(what, file=where, option=pick.option, remedy=remedy)
         names = [name for name in source.fields if pick.field in ("", name)]
         axes = {name: find_axis(source, name, pick.dimension) for name in names}
         found = {name: axis for name, axis in axes.items() if axis is not None}

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from mpidl.data.schema.plan import OPEN, ColumnPlan, Kind
+from mpidl.data.sources.questions import ONE_LABEL
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.kinds import is_id
@@ -84,7 +85,7 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
                 f"several columns could be the label: {', '.join(map(repr, labels))}",
                 file=where,
                 option="--label",
-                remedy=MessageText("choose with ", Option("--label")),
+                remedy=ONE_LABEL,
             )
     features = features or _unnamed_features(names, labels, roles)
     specified |= _trained_kinds(specified, labels, features, roles)

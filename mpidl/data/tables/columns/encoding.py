@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.schema.plan_options import write_option
+from mpidl.data.sources.questions import ONE_LABEL
 from mpidl.data.tables.arrays import one, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
 from mpidl.data.tables.columns.profile import (
@@ -26,7 +27,7 @@ from mpidl.data.tables.columns.profile import (
 )
 from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
-from mpidl.messages import MessageText, Option
+from mpidl.messages import MessageText
 
 GAP, UNKNOWN = -1, -2  # category codes of a missing and of an unknown value
 _EXACT = 2.0**53  # up to here float64 represents every integer
@@ -290,9 +291,7 @@ def check_labels(columns: Mapping[str, ColumnPlan], arrays: Sequence[str], where
                 file=where,
                 column=name,
                 option="--label",
-                remedy=MessageText(
-                    "name one ", Option("--label"), ", or several columns of numbers"
-                ),
+                remedy=MessageText(ONE_LABEL, "; several labels must all be numbers"),
             )
 
 

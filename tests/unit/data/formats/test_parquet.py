@@ -146,7 +146,7 @@ WRONG: dict[str, tuple[Any, Roles, str, str]] = {
     "a gap": ({"x": [1.0, None, 2.0], "y": [0, 1, 0]}, Roles(), "x", "row 1"),
     "a gap in the label": ({"x": [1.0, 2.0], "y": ["a", None]}, Roles(), "y", "row 1"),
     "ragged lists": ({"x": [[[1]], [[1, 2]]], "y": [0, 1]}, Roles(), "x", "1 to 2"),
-    "a gap in a list": ({"x": [[1, None], [1, 2]], "y": [0, 1]}, Roles(), "x", "NaN"),
+    "a gap in a list": ({"x": [[1, None], [1, 2]], "y": [0, 1]}, Roles(), "x", "as floats"),
     "structs": ({"x": [{"a": 1}], "y": [0]}, Roles(), "x", "struct<"),
     "bytes": ({"x": [b"a"], "y": [0]}, Roles(), "x", "binary"),
     "no such column": ({"x": [1], "y": [0]}, Roles(labels=("z",)), "z", "--label"),

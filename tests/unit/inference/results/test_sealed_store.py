@@ -101,7 +101,9 @@ def test_plain_and_sealed_runs_do_not_mix(
         for layout, restart in ((first, True), (second, False)):
             kind = SealedStore if layout.seal_for else PredictionFile
             if restart:
-                kind(path, layout, init(), restart=True).close()
+                store = kind(path, layout, init(), restart=True)
+                fill(store, [1])
+                store.close()
                 continue
             with pytest.raises(OtherPrediction, match="another sealed"):
                 kind(path, layout, init(), restart=False)

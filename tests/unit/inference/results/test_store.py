@@ -144,12 +144,18 @@ def left(folder: Path, *, restart: bool, layout: PredictionLayout = LAYOUT) -> i
 
 
 def test_another_prediction_is_not_mixed_in(tmp_path: Path) -> None:
-    PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=False).close()
+    def begin(layout: PredictionLayout) -> None:
+        store = PredictionFile(tmp_path / "p.h5", layout, init(), restart=False)
+        fill(store, [1])
+        store.close()
+
+    begin(LAYOUT)
     other = replace(LAYOUT, about=LAYOUT.about | {"checkpoint": "xyz"})
     with raises(OtherPrediction, match="checkpoint") as caught:
         PredictionFile(tmp_path / "p.h5", other, init(), restart=False)
     assert "--restart" in caught.value.remedy
     assert left(tmp_path, restart=True, layout=other) == 5
+    begin(other)
     with raises(OtherPrediction, match="chunk"):
         left(tmp_path, restart=False, layout=replace(other, chunk=4))
     path = tmp_path / "p.h5.partial"

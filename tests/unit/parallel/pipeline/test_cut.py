@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.models import build_layers
+from mpidl.nn import Dense, Flatten
 from mpidl.parallel.pipeline.cut import balance, cut_at, cut_layers, measure_layers
 from tests.support.raising import raises
 
@@ -66,3 +67,12 @@ def test_the_time_of_each_layer_is_measured() -> None:
     assert len(seconds) == len(layers) and min(seconds) > 0
     found = cut_layers(layers, (16,), 2, "measured", [0.0, 9.0, 1.0, 1.0, 1.0])
     assert found == [range(2), range(2, 5)]
+
+
+@pytest.mark.parametrize("wrong", ["layer2", "dense1"])
+def test_each_cut_that_a_remedy_lists_works(wrong):
+    layers = [Flatten(), Dense(4), Dense(4), Dense(2), Flatten()]
+    with pytest.raises(ConfigError) as raised:
+        cut_at(layers, (6,), [wrong], 2)
+    names = raised.value.remedy.partition(": ")[2].split(", ")
+    assert [len(cut_at(layers, (6,), [name], 2)) for name in names] == [2, 2]
