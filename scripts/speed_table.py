@@ -79,7 +79,7 @@ def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
 
 
 def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
-    auto, ring, native = (select(tables["collectives"], way) for way in ("auto", "ring", "native"))
+    auto, ring, mpi = (select(tables["collectives"], way) for way in ("auto", "ring", "Allreduce"))
     reading = select(tables["plain-reading"], "speedup (range)")
     reading += select(tables["first-epoch"], "speedup")
     for row in tables["shards"]:
@@ -95,8 +95,8 @@ def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
         state, *peers = select(tables["state-commit"], column)
         checkpoints.append(min(peers) / state)
     return [
-        Claim("the default all-reduce", "all-reduce-on-one-node", "Open MPI", divide(native, auto)),
-        Claim("the ring", "", "Open MPI", divide(native, ring)),
+        Claim("the default all-reduce", "all-reduce-on-one-node", "Open MPI", divide(mpi, auto)),
+        Claim("the ring", "", "Open MPI", divide(mpi, ring)),
         Claim("reading", "data-loading", "h5py or `np.memmap`", reading),
         Claim("writing batches", "writing", "h5py", direct, "`direct=True`", journal),
         Claim("sharding and staging", "sharding-and-staging", "h5py; a copy", copying),

@@ -34,6 +34,7 @@ class BenchCommand(Command, frozen=True):
         largest_mib: Size of the largest message, in MiB.
         factor: Factor between successive sizes.
         algorithms: Names of algorithms, separated by commas (default: auto and all that can run).
+            Here "native" is the bare call of MPI, without the checks of `all_reduce`.
         seconds: Measurement time for each message size or load level.
         plot: For collectives and serve: write a plot to this file.
         output: For network: write the machine description for 'mpidl plan' to this file.

@@ -10,7 +10,8 @@ Columns = dict[str, list[str]]
 ALGORITHMS = {
     "auto": "mpidl auto (shared memory)",
     "ring": "mpidl ring (Sendrecv)",
-    "native": "Open MPI Allreduce",
+    "native": "mpidl native (Allreduce with checks)",
+    "Allreduce": "Open MPI Allreduce",
     "gloo": "PyTorch Gloo",
 }
 
@@ -29,7 +30,7 @@ def to_numbers(cells: list[str]) -> list[float]:
 
 def draw_bandwidth(axes: Axes, table: Columns) -> None:
     sizes = to_numbers(table["bytes"])
-    for (name, label), marker in zip(ALGORITHMS.items(), "os^x", strict=True):
+    for (name, label), marker in zip(ALGORITHMS.items(), "osv^x", strict=True):
         microseconds = to_numbers(table[name])
         rates = [size / time / 1e3 for size, time in zip(sizes, microseconds, strict=True)]
         axes.semilogx(sizes, rates, marker=marker, label=label)

@@ -8,6 +8,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from contenders import make_contenders
+
 import mpidl  # noqa: F401  (MPI before anything else)
 from mpidl.collectives.group import get_complete_group
 from mpidl.comm.context import init
@@ -28,7 +30,7 @@ def main() -> None:
     import gloo
 
     gloo.connect(group)
-    contenders = bench.make_contenders(group, () if args.all else ("auto", "ring", "native"))
+    contenders = make_contenders(group, () if args.all else ("auto", "ring", "native"))
     rows = bench.compare(
         group,
         contenders | {"gloo": gloo.all_reduce},

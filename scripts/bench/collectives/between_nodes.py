@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as c10d
+from contenders import make_contenders
 from torch import nn
 
 import mpidl.torch
@@ -35,7 +36,6 @@ from mpidl.nn.layer import ShapePreserving
 from mpidl.nn.torch.module import TorchModule
 from mpidl.observe.table import markdown_table
 from mpidl.optim import SGD
-from mpidl.performance import bench
 from mpidl.performance.measure import Call, usable_algorithms
 from mpidl.sync import AllReduce, RunInfo
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
@@ -82,7 +82,7 @@ def connect_stream(group: Group) -> Callable[[int], None]:
 def link(args: argparse.Namespace, context: Context, group: Group, gloo: Any) -> Iterator[Row]:
     """Compare all-reduces with a two-way TCP stream of the same bytes."""
     stream = connect_stream(group)
-    contenders = bench.make_contenders(group, ("auto", "ring", "native"))
+    contenders = make_contenders(group, ("auto", "ring", "native"))
     for mib in args.mib:
         buffer = np.zeros(mib << 18, np.float32)
         calls = {"stream": partial(stream, buffer.nbytes)}
