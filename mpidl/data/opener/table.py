@@ -46,14 +46,15 @@ class SpooledTable(StoredTable):
                     extents.setdefault(name, []).extend(limits)
             self._loaders += results.loaders
             lengths.append(sum(rows[-len(results.loaders) :]))
-        self.schema = _with_unsigned(schema, extents, paths)
+        self._stored_schema = _with_unsigned(schema, extents, paths)
+        self.schema = self._stored_schema  # which `plain` replaces in its view
         self.names = tuple(schema.names)
         self.lengths = lengths
         self.total = sum(rows)
         self._edges = [0, *accumulate(rows)]
 
     def _read(self, names: Sequence[str], start: int, stop: int) -> Sequence[arrow.RecordBatch]:
-        schema = arrow.schema(map(self.schema.field, names))
+        schema = arrow.schema(map(self._stored_schema.field, names))
         batches = []
         for number, low, high in list(overlaps(self._edges, start, stop)) or [(0, 0, 0)]:
             table = self._loaders[number]().slice(low, high - low)

@@ -311,9 +311,10 @@ class _Planner:
             is_whole = choice.rows == ALL_ROWS and is_kept is None
             return source if is_whole else _select_rows(source, choice.rows, is_kept)
         labels: Sequence[str] | None = choice.labels
+        is_inferred = choice.label_files and not choice.labels
         if self._known:  # the columns of the earlier dataset already include the label's past
             labels = None
-        elif source.plan is not None and len(choice.labels) == 1:  # as the file has its name
+        elif source.plan is not None and (len(labels or ()) == 1 or is_inferred):  # as in the file
             labels = source.plan.label_columns or choice.labels
         windows = self._windows._replace(within=within)
         is_consecutive = windows.frames > 1 or (windows.ahead and source.labels)

@@ -42,8 +42,8 @@ class PairedTable(HeldTable):
             paths, partners = ([str(path) for path, _ in parts] for parts in (labels, inputs))
             ranks, notes = match_file_names(paths, partners)
             labels = labels if ranks is None else [labels[n] for n in ranks.argsort()]
-        self._inputs = UnitedTable(inputs, replace(roles, labels=()), is_quiet=True)
-        self._labels = UnitedTable(labels, replace(roles, features=()), is_quiet=True)
+        self._inputs = UnitedTable(inputs, replace(roles, labels=()), is_paired=True)
+        self._labels = UnitedTable(labels, replace(roles, features=()), is_paired=True)
         self._check_lengths()
         ours, theirs = self._inputs.columns, self._labels.columns
         equal = [name for name in theirs if name in ours and ours[name].equals(theirs[name])]

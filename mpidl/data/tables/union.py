@@ -16,7 +16,7 @@ import pyarrow.compute as compute
 
 from mpidl.data.schema.column_units import describe_other_units
 from mpidl.data.schema.plan_options import write_option
-from mpidl.data.sources.source import LABEL_NAMES, SHOWN_FILES, Roles
+from mpidl.data.sources.source import LABEL_NAMES, SHOWN_FILES, Roles, name_files
 from mpidl.data.tables.arrays import to_arrow
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.data.tables.columns.encoding import Encoder, spell
@@ -31,7 +31,7 @@ from mpidl.data.tables.columns.kinds import (
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.scan import WantedColumn, read_whole, scan_columns
 from mpidl.data.tables.source import TableFile
-from mpidl.data.tables.stored import HeldTable, is_array
+from mpidl.data.tables.stored import HeldTable, StoredTable, is_array
 from mpidl.errors import DataError
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
@@ -45,7 +45,7 @@ class UnitedTable(HeldTable):
     Args:
         parts: Each file with its table; the first file determines the column names.
         empty: Columns that may be absent from all files; they are filled with nulls.
-        is_quiet: Omit the note that the files are parsed separately.
+        is_paired: Whether the table is one side of a `PairedTable`.
 
     Raises:
         DataError: A file lacks a column, or has a cell that does not fit its column.
@@ -57,7 +57,7 @@ class UnitedTable(HeldTable):
         roles: Roles,
         empty: Sequence[str] = (),
         *,
-        is_quiet: bool = False,
+        is_paired: bool = False,
     ) -> None:
         self.paths, self._files = zip(*parts, strict=True)
         self.lines = next((file.lines for file in self._files if file.lines), None)
@@ -70,7 +70,7 @@ class UnitedTable(HeldTable):
             notes += file.notes
             notes += describe_other_units(view.units, self.units, path.name, "an earlier file")
             self.units = {**view.units, **self.units}
-            tables.append(_read_columns(view, roles, str(path)))
+            tables.append(_read_columns(view, roles, str(path), is_paired=is_paired))
         if key := _shared_key(tables):
             tables = [{name: cells for table in tables for name, cells in table.items()}]
             self.paths = self.paths[:1]
@@ -81,11 +81,16 @@ class UnitedTable(HeldTable):
             lacking = [p for p, table in zip(self.paths, tables, strict=True) if name not in table]
             if lacking and roles.plan.column(name).kind != "drop":
                 notes.append(self._note_absent(name, lacking, roles))
+            kinds = {table[name].type for table in tables if name in table}
+            if len(kinds) > 1 and any(map(is_array, kinds)):
+                what = f"the column {name!r} holds {' and '.join(sorted(map(str, kinds)))}"
+                remedy = "convert the column to one type in all files"
+                raise DataError(what, file=name_files(self.paths), column=name, remedy=remedy)
         self.lengths = [len(next(iter(table.values()))) for table in tables]
         self.columns = {n: _join([t.get(n) for t in tables], self.lengths) for n in self.names}
         self._table = arrow.table(self.columns)
         self.schema, self.total = self._table.schema, sum(self.lengths)
-        if len(tables) > 1 and not is_quiet:
+        if len(tables) > 1 and not is_paired:
             notes.append(f"{len(parts)} files differ in format or columns: each is read on its own")
         self.notes = tuple(dict.fromkeys(notes))
 
@@ -182,29 +187,41 @@ def _shared_key(tables: Sequence[Mapping[str, Any]]) -> str:
     return next((n for n, each in columns.items() if len(each[0].unique()) == len(each[0]) > 1), "")
 
 
-def _read_columns(file: TableFile, roles: Roles, where: str) -> dict[str, Any]:
-    """Return a file's columns as floats, timestamps or strings."""
+def _read_columns(file: TableFile, roles: Roles, where: str, *, is_paired: bool) -> dict[str, Any]:
+    """Return a file's columns as floats, timestamps, strings or lists."""
     plans = {name: roles.plan.column(name) for name in file.names}
+    kept = [name for name, specified in plans.items() if specified.kind != "drop"]
+    lists = []
+    if isinstance(file, StoredTable) and (is_paired or _find_lists(file, kept)):
+        numbers = [name for name in kept if plans[name].kind == "number"]
+        file = file.plain({*numbers, *roles.labels, *roles.features}, file.share)
+        lists = _find_lists(file, kept)
     wanted = [
         WantedColumn(name, specified, gaps=(*roles.plan.missing, *specified.missing))
         for name, specified in plans.items()
-        if specified.kind != "drop"
+        if name in kept and name not in lists
     ]
+    if lists and not wanted:
+        return read_whole(file, lists)
     scan = scan_columns(file, wanted)[0]
     marks = find_marks(((scan.profiles[c.name], c.specified) for c in wanted), file.separator)
     columns = dict.fromkeys(file.names, arrow.nulls(scan.rows))
-    cells = read_whole(file, [column.name for column in wanted])
+    cells = read_whole(file, kept)
+    columns |= {name: cells[name] for name in lists}
     for name, specified, _, gaps, _ in wanted:
         about = Column(name, scan.profiles[name], specified, where=where, marks=marks)
         columns[name] = _typed(cells[name], about, gaps, file)
     return columns
 
 
+def _find_lists(file: StoredTable, names: Collection[str]) -> list[str]:
+    fields = zip(file.names, file.schema, strict=True)
+    return [name for name, field in fields if name in names and is_array(field.type)]
+
+
 def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> Any:
     """Convert a column to a type that does not depend on its file's notation."""
     profile, specified = about.profile, about.specified
-    if is_array(cells.type):
-        return cells
     if not profile.cells or specified.kind in _AS_TEXT or is_id(about.name, specified):
         return _texts(cells)
     if specified.kind == "date" and "%" in (specified.form or "") and profile.dates < profile.cells:

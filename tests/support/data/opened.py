@@ -8,7 +8,7 @@ from mpidl.data import Reader
 
 PANDAS_TYPES = (
     *("Int8", "Int64", "UInt16", "Float32", "Float64", "boolean", "string", "ordered", "numbered"),
-    *("interval", "bins", "swapped", "swapped_cells"),
+    *("interval", "period", "duration", "bins", "swapped", "swapped_cells"),
 )
 PLAIN_READERS = """
 import numpy, pandas, xarray
@@ -124,9 +124,11 @@ def _draw_typed_column(rng, kind, rows, has_gaps):
         cells = [f"{5 * code} to {5 * code + 5}" for code in codes]
         return cells if kind == "bins" else list(rng.random((len(rows), 3), "f4"))
     if kind == "swapped":
-        return (codes * 300).astype(_pick(rng, "i2", "u4", "f4", "f8"))
+        return (codes * 300).astype("i2" if has_gaps else "f8")
     column = {
         "interval": lambda: pandas.arrays.IntervalArray.from_arrays(codes + 0.5, codes + 1.5),
+        "period": lambda: pandas.period_range("2001-01", periods=999, freq="M").array[rows],
+        "duration": lambda: pandas.to_timedelta(codes, "h").array.copy(),
         "string": lambda: pandas.array(np.array(["a", "b", "c"])[codes], "string"),
         "ordered": lambda: pandas.Categorical.from_codes(codes, ["low", "mid", "high"], True),
         "numbered": lambda: pandas.Categorical(codes * 10),

@@ -331,7 +331,7 @@ class Planner(NamedTuple):
             return "" if self.choice.learned else note
         if plan.role == "other" and self._should_keep(name, plan):
             return f"ignored, as {self._why_not_kept(name, plan)}"
-        if plan.role == "other" and known.kind is None and not self.choice.features:
+        if plan.role == "other" and not (known.kind or known.role or self.choice.features):
             word = _feature_word(profile)
             more = f"; to train on it, add --read NAME={word}" if word else ""
             more += " and --missing mean" if more and profile.missing else ""

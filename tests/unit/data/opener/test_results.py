@@ -177,3 +177,9 @@ def test_large_unsigned_integers_stay_positive(shell):
     assert read_all("data")["features"].min() == 0
     shard(shell, line % "-x.astype(int)", "--overwrite")
     assert read_all("data")["features"].min() == -3
+
+
+def test_periods_are_dates(shell):
+    line = "return pd.DataFrame(d | {'date': pd.period_range(str(2000 + n), periods=4, freq='Q')})"
+    shard(shell, line, "--label y --frames 1 --split 2002")
+    np.testing.assert_array_equal(read_all("data/test")["features"].ravel(), X[8:])

@@ -131,3 +131,33 @@ def test_the_remedy_for_an_autoencoder(shell):
     shell(f"{command} --label-files x.csv")
     stored = read_all("data")
     np.testing.assert_array_equal(stored["features"], stored["label"])
+
+
+def test_the_offered_command_skips_rows_without_a_label(shell):
+    write("x.csv", FEATURES)
+    write("y.csv", {"id": IDS, "t": np.where(IDS == 107, np.nan, Y)})
+    message = shell("shard x.csv --label-files y.csv --out data", fails=True)
+    shell(re.search(r"run: mpidl (.*)", message)[1])
+    np.testing.assert_allclose(read_all("data")["label"], np.delete(Y, 7), rtol=1e-6)
+
+
+def test_windows_have_the_past_of_their_label(shell):
+    days = {"date": IDS.astype("M8[D]")}
+    write("x.csv", FEATURES.assign(**days)[::-1])
+    write("y.csv", pandas.DataFrame({**days, "t": Y})[::-1])
+    shell("shard x.csv --label-files y.csv --frames 1 --ahead 1 --out data")
+    np.testing.assert_allclose(read_all("data")["features"][:, 0], np.c_[X, Y][:-1], rtol=1e-6)
+
+
+@pytest.mark.parametrize("files", ["x.parquet --label-files y.parquet", "0.parquet 1.parquet"])
+def test_lists_and_intervals_in_files_that_are_read_separately(shell, files):
+    bins = pandas.arrays.IntervalArray.from_arrays(IDS % 2, IDS % 2 + 1)
+    table = pandas.DataFrame({"profile": list(X), "bin": bins, "t": Y})
+    write("x.parquet", table[["profile", "bin"]])
+    write("y.parquet", table[["t"]])
+    write("0.parquet", table[:9].astype({"t": "f8"}))
+    write("1.parquet", table[9:])
+    shell(f"shard {files} --label t --out data")
+    stored = read_all("data")
+    np.testing.assert_array_equal(stored["profile"], X)
+    np.testing.assert_array_equal(stored["features"], np.eye(2)[IDS % 2])
