@@ -27,6 +27,7 @@ from mpidl.files import check_folder, refuse_existing, write_file
 from mpidl.log import WarningText, logger, route_notes
 from mpidl.options import OneOf
 from mpidl.task import AUTO, TASKS
+from mpidl.task.spec import CUSTOM_LOSS
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
@@ -133,6 +134,10 @@ def _check_arguments(args: InitCommand) -> None:
             option="--out",
             remedy="rename it",
         )
+    if args.task == CUSTOM_LOSS:
+        what = f"the task {CUSTOM_LOSS} needs a module and a loss of your own"
+        remedy = "omit --task, and name them in [model] and [loss] of the new file"
+        raise ConfigError(what, option="--task", remedy=remedy)
     refuse_existing(args.out, overwrite=args.overwrite)
     for folder in args.data:
         _reject_folds(folder)

@@ -22,10 +22,8 @@ from mpidl.nn import Forward, Model, Unrolled
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
 from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.model import BackwardPass
-from mpidl.nn.module_interface import LEAST_PROBABILITY, PackedOutputs
 from mpidl.task import InputSpec, Task
 from mpidl.task.classification import ClassTask, Multilabel, Segmentation
-from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout, join_scales
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, fill_forward, find_imputed
@@ -100,22 +98,18 @@ class Linearization:
         if scale := units.task._target_log:
             assert isinstance(units.task, Regression | Rollout)
             mean, std = units.task.scales
-            outputs = units.task._select_prediction(self._network.run(through, self._x))
-            self._log_slopes = scale.inverse_slope(outputs.reshape(-1, len(std)) * std + mean)
+            outputs = self._network.run(through, self._x).reshape(-1, len(std))
+            self._log_slopes = scale.inverse_slope(outputs * std + mean)
 
     def pull(self, dy: Floats) -> Arrays:
         """Return the gradient of sum(dy * predictions) with respect to each input field."""
         task = self._units.task
         if self._logits is not None:
-            doutputs = _of_probabilities(task, task._select_prediction(self._logits), dy)
-        elif isinstance(task, CustomLossTask):
-            doutputs = dy
+            doutputs = _of_probabilities(task, self._logits, dy)
         else:
             doutputs = _of_values(task, dy)
         if self._log_slopes is not None:
             doutputs *= self._log_slopes
-        if task.spec.packed:
-            doutputs = _of_packed(task.spec.packed, self._logits, doutputs, len(dy))
         doutputs = doutputs.reshape(len(dy), *self._through.output_shape)
         dx = self._network.pull(self._through, self._x, doutputs)
         if isinstance(task, Rollout):
@@ -138,19 +132,6 @@ def _of_probabilities(task: Task, logits: Floats, dy: Floats) -> Floats:
     probabilities = np.exp(logits - logits.max(axis=-1, keepdims=True))
     probabilities /= probabilities.sum(axis=-1, keepdims=True)
     return np.asarray(probabilities * (dy - (dy * probabilities).sum(axis=-1, keepdims=True)))
-
-
-def _of_packed(packed: PackedOutputs, rows: Floats | None, dy: Floats, samples: int) -> Floats:
-    """Return the gradient of packed rows, given that of `PackedOutputs.select`."""
-    places = packed.locate()
-    if packed.link:  # the gradients of both logits add up to zero
-        dy = dy[..., 1].reshape(samples, len(places))
-    if packed.link == "probability":
-        assert rows is not None
-        dy = dy / np.maximum(rows[:, places] * (1 - rows[:, places]), LEAST_PROBABILITY)
-    gradient = np.zeros((samples, packed.structure.width))
-    gradient[:, places] = dy.reshape(samples, len(places))
-    return gradient
 
 
 def _of_values(task: Task, dy: Floats) -> Floats:

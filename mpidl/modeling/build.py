@@ -30,7 +30,7 @@ from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfi
 from mpidl.config.features import RunFeatures, describe_layers
 from mpidl.config.sync import add_warmup
 from mpidl.data.admission import DataAccess
-from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.field import GIVEN_AS, Arrays, Field
 from mpidl.errors import ConfigError, DryRunError, ShapeError
 from mpidl.log import logger, muted_warnings, route_messages
 from mpidl.modeling.custom_loss import load_parameters, parameter_layers
@@ -403,6 +403,8 @@ def follow_series_order(loss: Loss, task: Task) -> Loss:
         torch_loss = cast("TorchLoss", loss)
         torch_loss.packed = task.spec.packed
         torch_loss.target_form = task.spec.target_form or None
+        labels = task.spec.target.fields
+        torch_loss.has_column_targets = len(labels) == 1 and GIVEN_AS in (labels[0].reference or {})
     if task.spec.series_channels_first and hasattr(loss, "transposes_series"):
         loss.transposes_series = True
     return loss

@@ -62,7 +62,7 @@ def describe_choices(choices: dict[str, PackedOutputs]) -> str:
     listed = []
     for name, each in list(choices.items())[:SHOWN_CHOICES]:
         value = name if name.isdecimal() else f'"{name}"'
-        listed.append(f"{value} for {each.describe_prediction()}")
+        listed.append(value if each.link else f"{value} for {each.describe_prediction()}")
     if len(choices) > len(listed):
         listed.append("...")
     return ", ".join(listed)
@@ -104,6 +104,7 @@ def list_predictions(structure: OutputStructure, task: Task) -> dict[str, Packed
 
 def _list_blocks(whole: PackedOutputs, task: Task) -> list[PackedOutputs]:
     """Cut an output into blocks that fit the label, if possible along its channels."""
+    assert whole.index is not None
     shape = whole.structure.shapes[whole.index]
     for axis in reversed(whole.order):
         for width in sorted({1, *task.output_sizes}):

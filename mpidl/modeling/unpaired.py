@@ -71,7 +71,7 @@ def build_unpaired(
     if any(field.log for field in task.spec.target.fields):
         text += "; data.log does not apply to the labels"
     if choices:
-        text += f". For metrics, set {SETTING} to {describe_choices(choices)}"
+        text += f". For metrics, set {SETTING} to one of {describe_choices(choices)}"
     logger.info(text)
     return unpaired, model
 
@@ -92,8 +92,9 @@ def _is_cross_entropy(config: Config, task: Task, model: Model, packed: PackedOu
     gradients = []
 
     def call(trial: Loss) -> None:
-        pair = map(trial.ops.to_device, (outputs.astype(model.parameters.dtype), targets))
-        gradients.append(trial.ops.to_host(trial(*pair, PROBE_SAMPLES).gradient))
+        ops = trial.ops
+        rows = ops.to_device(outputs.astype(model.parameters.dtype))
+        gradients.append(ops.to_host(trial(rows, ops.to_device(targets), PROBE_SAMPLES).gradient))
 
     loss = cast("TorchLoss", build_chosen_loss(config.loss, task, model.ops))
     loss.packed, loss.form_rule = packed, "stored"

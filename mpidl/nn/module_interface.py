@@ -12,13 +12,12 @@ import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, cast
 
 import msgspec
 import numpy as np
 
 from mpidl.backend import Array
-from mpidl.comm.transport import array_module
 from mpidl.errors import ConfigError, Reason, with_reason
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape
@@ -74,6 +73,15 @@ def format_batch_shape(shape: Shape) -> str:
     return str(("n", *shape)).replace("'", "")
 
 
+def _to_logits(output: Array, link: Link) -> Array:
+    """Return the logits of both classes. NumPy passes a device array on to its own library."""
+    positive = cast(np.ndarray, output)
+    if link == "logit":
+        return cast(Array, np.concatenate([np.zeros_like(positive), positive], axis=-1))
+    both = np.concatenate([1 - positive, positive], axis=-1)
+    return cast(Array, np.log(np.maximum(both, LEAST_PROBABILITY)))
+
+
 class PackedOutputs(msgspec.Struct, frozen=True):
     """A module's outputs, and the place of the prediction among them.
 
@@ -112,12 +120,7 @@ class PackedOutputs(msgspec.Struct, frozen=True):
             return rows.copy()
         output = self.structure.split(rows)[self.index]
         if self.link:
-            xp = array_module(rows)
-            positive = output.reshape(len(rows), *self.prediction_shape[:-1], 1)
-            if self.link == "logit":
-                return xp.concatenate([xp.zeros_like(positive), positive], axis=-1)
-            both = xp.concatenate([1 - positive, positive], axis=-1)
-            return xp.log(xp.maximum(both, LEAST_PROBABILITY))
+            return _to_logits(output.reshape(len(rows), *self.prediction_shape[:-1], 1), self.link)
         if self.columns:
             axis, start, stop = self.columns
             output = output[(*[slice(None)] * (1 + axis), slice(start, stop))]

@@ -83,7 +83,7 @@ class CustomLossTask(Task):
             return self._regression.targets(arrays)
         (inputs,), (field,) = self.features(arrays), self.input_fields
         inputs = inputs.reshape(len(inputs), *self.input_shape)
-        return ((inputs - np.array(field.mean)) / np.array(field.std)).astype(self.dtype)
+        return np.asarray((inputs - np.array(field.mean)) / np.array(field.std), self.dtype)
 
     def predictions(self, outputs: np.ndarray) -> dict[str, np.ndarray]:
         return self._list_other_outputs(outputs)

@@ -34,7 +34,7 @@ from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.formats import open_source
-from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
+from mpidl.data.schema.field import GIVEN_AS, Arrays, FieldMetadata, Reference
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import DataError
@@ -66,6 +66,8 @@ class SampleOptions:
         integers: Integer arrays in x keep their dtype.
         reading: Further arguments of `open_source`, for a raw file.
         uses_axes: Read an `xarray.Dataset` by its axes, even if it could be read as a dict.
+        marks_columns: Record in the label's field if y has the shape (n, 1), for a custom loss.
+        needs_labels: False if a custom loss can take the inputs as its targets.
         reader: Replaces `read_samples`.
     """
 
@@ -78,6 +80,8 @@ class SampleOptions:
     reading: Mapping[str, Any] | None = None
     uses_axes: bool = False
     reader: Callable[[Pair, SampleOptions, Context], tuple[Source, Coding]] | None = None
+    marks_columns: bool = False
+    needs_labels: bool = True
 
 
 def is_streamed(x: Any) -> bool:
@@ -146,7 +150,10 @@ def write_down(
             labels.append(_label(label))
             yield features
 
-    return Pair(_spool(inputs()), labels)
+    x = _spool(inputs())
+    if getattr(first[1], "shape", None) == (1,) and all(map(np.isscalar, labels)):
+        return Pair(x, [[label] for label in labels])
+    return Pair(x, labels)
 
 
 def encode_samples(
@@ -215,7 +222,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
     Raises:
         DataError: The samples or labels are invalid.
     """
-    features, labels = Features({}), None
+    features, labels, is_column = Features({}), None, False
     if isinstance(pair.x, str | Path):
         with context.fail_together(f"opening {pair.x}"):
             return _open_file(Path(pair.x), pair.y, wish)
@@ -230,7 +237,11 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
             labels = None if pair.y is None else read_labels(pair.y)
             _check_lengths(features, labels)
             check_complete(features, labels, missing=wish.missing)
+            if wish.marks_columns and labels is not None:
+                is_column = to_numeric_array(pair.y, "y").ndim > labels.ndim
         seen = LabelSummary(0) if labels is None else LabelSummary.of(labels)
+    if wish.marks_columns:  # a rank may have no samples
+        is_column = any(context.allgather_object(is_column, bool))
     coding = wish.coding or agree(seen, wish.task, context)
     tokens = _count_tokens(features, context) if wish.tokens else 0
     with context.fail_together("reading y"):
@@ -243,6 +254,9 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         if labels is not None:
             arrays[LABEL] = _encode_labels(labels, features, coding)
         source = _source(arrays, features, coding, wish)
+        if is_column and LABEL in arrays:
+            reference = {**(_describe_label(coding).get("reference") or {}), GIVEN_AS: "column"}
+            source = source.with_metadata({LABEL: {"reference": reference}})
         if tokens:
             source = source.with_metadata({name: {"classes": tokens} for name in features.arrays})
         return source, coding

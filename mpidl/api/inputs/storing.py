@@ -288,7 +288,7 @@ def _check_label(source: Source, wish: SampleOptions, context: Context) -> None:
     """Reject unlabeled samples if the task needs labels. Collective."""
     with context.fail_together("looking for labels"):
         needed = source.samples and not wish.tokens and wish.task not in UNLABELLED
-        if needed and not source.labels:
+        if needed and wish.needs_labels and not source.labels:
             others = " or ".join(f'task="{name}"' for name in UNLABELLED)
             raise DataError(
                 "there are no labels",

@@ -22,7 +22,14 @@ from mpidl.data.prepare.fields import (
     local_segments,
     scan_blocks,
 )
-from mpidl.data.schema.field import Arrays, Field, describe_field, to_storable
+from mpidl.data.schema.field import (
+    GIVEN_AS,
+    Arrays,
+    Field,
+    FieldMetadata,
+    describe_field,
+    to_storable,
+)
 from mpidl.errors import DataError
 from mpidl.log import route_messages
 from mpidl.nn.specs import has_channels_second
@@ -90,11 +97,14 @@ def first_fields(reader: CustomReader, *, real_labels: bool = False) -> dict[str
         real_labels: Convert integer labels to floats, for a regression.
     """
     assert reader.stack is not None
-    arrays = reader.stack(reader.dataset.read([0]), [0])
+    samples = reader.dataset.read([0])
+    arrays = reader.stack(samples, [0])
     fields = {FEATURES: describe_field(arrays["feature"], "feature", {})}
     if (y := arrays.get("label")) is not None:
         y = y.astype(np.result_type(y.dtype, np.float32)) if real_labels else y
-        fields[LABEL] = describe_field(y, "label", {})
+        is_column = y.ndim == 1 and value_to_array(samples[0][1]).ndim == 1
+        known: FieldMetadata = {"reference": {GIVEN_AS: "column"}} if is_column else {}
+        fields[LABEL] = describe_field(y, "label", known)
     return fields
 
 

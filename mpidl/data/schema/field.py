@@ -30,6 +30,7 @@ from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 
 Reference = Mapping[str, float | str]
+GIVEN_AS = "given_as"  # in a `Reference`: a label () that a DataLoader would give as (n, 1)
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
 # Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
 ASIDE = frozenset({"long_name", "comment", "GeoTransform"})

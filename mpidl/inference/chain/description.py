@@ -147,6 +147,7 @@ def describe_chain(units: UnitConverter, steps: Sequence[ChainStep]) -> DenseCha
     """Describe a model that has passed `check_chain_task`, given the result of `list_steps`."""
     task = units.task
     fitted = task.spec.fitted
+    shape = task.spec.packed.prediction_shape if task.spec.packed else units.model.output_shape
     return DenseChain(
         dtype=units.model.parameters.dtype,
         inputs=_describe_inputs(units),
@@ -155,7 +156,7 @@ def describe_chain(units: UnitConverter, steps: Sequence[ChainStep]) -> DenseCha
         is_limited=fitted.table is not None and fitted.table.is_limited,
         skip=fitted.skip.unpack() if fitted.skip else None,
         steps=steps,
-        outputs=_describe_outputs(task, math.prod(units.model.output_shape)),
+        outputs=_describe_outputs(task, math.prod(shape)),
         result=_RESULTS[type(task)],
     )
 

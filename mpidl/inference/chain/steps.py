@@ -72,7 +72,7 @@ def list_steps(model: nn.Model, *, folds: bool, gives_logits: bool = False) -> l
 def with_both_logits(steps: list[ChainStep], link: Link, dtype: np.dtype) -> list[ChainStep]:
     """Return the steps of a classifier with one output, which then give the logits (0, z)."""
     if link == "probability":
-        if not (isinstance(steps[-1], str) and steps[-1] == "sigmoid"):
+        if not (isinstance(steps[-1], Nonlinearity) and steps[-1].name == "sigmoid"):
             raise NotAChainError("its probability does not come from a final sigmoid")
         steps = steps[:-1]
     return [*steps, MatmulStep(np.array([[0, 1]], dtype), None)]

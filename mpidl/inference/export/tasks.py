@@ -36,7 +36,7 @@ Predictions = dict[str, tuple[Value, Any]]  # values and dtypes by name
 
 def input_name(name: str, task: Task) -> str:
     """Return a field's ONNX input name, with a prefix if it would clash with an output name."""
-    return f"input_{name}" if name in (RAW, *_converter(PREDICTORS, task)[1]) else name
+    return f"input_{name}" if name in (RAW, *_name_predictions(task)) else name
 
 
 def convert_inputs(
@@ -67,18 +67,16 @@ def join_rows(graph: OperatorGraph, x: Value) -> Value:
 def convert_predictions(graph: OperatorGraph, task: Task, outputs: Value) -> Predictions:
     """Add the task's postprocessing and return its predictions by name."""
     graph.scope = "predictions"
-    if packed := task.spec.packed:
-        if packed.index is None:
-            dtype = graph.data_dtype
-            places = task.predictions(np.arange(outputs.shape[0])[None])
-            return {
-                name: (graph.as_dtype(_gather(graph, outputs, each[0]), dtype), dtype)
-                for name, each in places.items()
-            }
+    if (packed := task.spec.packed) and packed.index is not None:
         outputs = _select(graph, outputs, packed)
-    convert, names = _converter(PREDICTORS, task)
-    predictions: Predictions = convert(graph, task, outputs)
-    return {name: predictions[name] for name in names}
+    predictions: Predictions = _converter(PREDICTORS, task)[0](graph, task, outputs)
+    return {name: predictions[name] for name in _name_predictions(task)}
+
+
+def _name_predictions(task: Task) -> tuple[str, ...]:
+    if task.spec.packed and task.spec.packed.index is None:
+        return tuple(task.spec.packed.name_others())
+    return tuple(_converter(PREDICTORS, task)[1])
 
 
 def _gather(graph: OperatorGraph, rows: Value, places: np.ndarray) -> Value:
@@ -304,6 +302,15 @@ def _labels(graph: OperatorGraph, task: Multilabel, outputs: Value) -> Predictio
     return {"label": (label, np.uint8), "probability": (probability, np.float32)}
 
 
+def _outputs(graph: OperatorGraph, task: CustomLossTask, rows: Value) -> Predictions:
+    dtype = graph.data_dtype
+    places = task.predictions(np.arange(rows.shape[0])[None])
+    return {
+        name: (graph.as_dtype(_gather(graph, rows, each[0]), dtype), dtype)
+        for name, each in places.items()
+    }
+
+
 def _token(graph: OperatorGraph, task: LanguageModel, outputs: Value) -> Predictions:
     name = graph.node("ArgMax", [outputs.name], axis=-1, keepdims=0)
     return {"token": (Value(name, outputs.shape[:-1]), np.int64)}
@@ -357,6 +364,7 @@ INPUTS: dict[type[Task], Any] = {
 # The postprocessing converter of each task, and the names of its outputs
 PREDICTORS: dict[type[Task], tuple[Any, tuple[str, ...]]] = {
     Classification: (_classes, ("label", "probability")),
+    CustomLossTask: (_outputs, ()),  # the module names them
     LanguageModel: (_token, ("token",)),
     Multilabel: (_labels, ("label", "probability")),
     Regression: (_values, ("value",)),

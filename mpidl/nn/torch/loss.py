@@ -80,6 +80,7 @@ class TorchLoss(Loss, PythonState):
         ignored_outputs: The positions of the packed outputs that had no effect in the trial.
         form_rule: If it is set, the trial may change `target_form`.
         target_form: See `InputSpec`.
+        has_column_targets: Whether the stored targets (n,) were given as (n, 1).
         form_note: States the shapes, if the trial has set `target_form`.
         form_warning: Not empty if the loss seems to be written for another form.
     """
@@ -91,6 +92,7 @@ class TorchLoss(Loss, PythonState):
     packed: PackedOutputs | None = None
     form_rule: FormRule | None = None
     target_form: TargetForm | None = None
+    has_column_targets = False
     form_note = ""
     form_warning = ""
 
@@ -139,6 +141,7 @@ class TorchLoss(Loss, PythonState):
         trial._is_trial, trial.has_weights = True, self.has_weights
         trial.transposes_series = self.transposes_series
         trial.packed, trial.form_rule = self.packed, self.form_rule
+        trial.has_column_targets = self.has_column_targets
         try:
             call(trial)
         except MpidlError as error:
@@ -314,7 +317,7 @@ class TorchLoss(Loss, PythonState):
         if packed:
             shape = (len(x), *packed.structure.shapes[packed.index or 0])
         is_new = bool(packed and (packed.link or packed.index is None))  # 0.13.0 refuses these
-        forms = list_forms(oriented, shape, may_cast=is_new)
+        forms = list_forms(oriented, shape, may_cast=is_new, is_column=self.has_column_targets)
         if not self.form_rule or len(forms) == 1:
             self._examine(x, former)
             return
@@ -336,7 +339,7 @@ class TorchLoss(Loss, PythonState):
             chosen = choose_form(trials)
             self.target_form = chosen.form
             self.form_warning = doubt_form(chosen, trials, is_former=False)
-            self.form_note = describe_form(chosen, trials, tuple(oriented.shape))
+            self.form_note = describe_form(chosen, trials, forms[0].shape_of(oriented.shape))
         self._examine(x, stored)
 
     def _try_forms(self, x: Tensor, targets: Tensor, forms: list[TargetForm]) -> list[FormTrial]:
@@ -357,7 +360,8 @@ class TorchLoss(Loss, PythonState):
                     raise
                 continue
             number = float((value * factor).detach())
-            trials.append(FormTrial(form, form.shape_of(stored), number, watcher.has_seen, is_mean))
+            findings = watcher.has_seen, is_mean, form is forms[0]
+            trials.append(FormTrial(form, form.shape_of(stored), number, *findings))
         self._attributes.restore((), self._stored)
         self.target_form = current
         return trials

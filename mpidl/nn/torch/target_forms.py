@@ -55,6 +55,7 @@ class FormTrial(NamedTuple):
         shape: The shape of the batch of targets.
         broadcasts: The finding of `BroadcastWatcher`.
         is_mean: Whether the loss is a mean over the samples, and does not broadcast.
+        is_given: Whether a DataLoader would give this form.
     """
 
     form: TargetForm
@@ -62,17 +63,33 @@ class FormTrial(NamedTuple):
     value: float
     broadcasts: bool
     is_mean: bool
+    is_given: bool
+
+    def differs_from(self, other: FormTrial) -> bool:
+        """Return whether the loss has another value with this form, and does not broadcast."""
+        return not (self.broadcasts or math.isclose(self.value, other.value, rel_tol=1e-5))
+
+    def repairs(self, other: FormTrial) -> bool:
+        """Return whether this form makes a mean of a loss that is none with the other form.
+
+        Removing an axis proves less: it also turns the pairs of `y - y.T` into zeros.
+        """
+        is_evident = other.broadcasts or len(self.shape) > len(other.shape)
+        return self.is_mean and not other.is_mean and is_evident
 
 
-def list_forms(targets: Tensor, prediction: Shape, *, may_cast: bool) -> list[TargetForm]:
-    """Return the forms that a loss may be written for, with the stored one first.
+def list_forms(
+    targets: Tensor, prediction: Shape, *, may_cast: bool, is_column: bool
+) -> list[TargetForm]:
+    """Return the forms that a loss may be written for, with that of a DataLoader first.
 
     Args:
         prediction: The shape of the batch of outputs that the loss probably compares with them.
         may_cast: Whether integer targets may be meant as floats.
+        is_column: Whether the stored (n,) were given as (n, 1).
     """
     stored = tuple(targets.shape)
-    axes: list[tuple[int, ...] | None] = [None]
+    axes: list[tuple[int, ...] | None] = [(1,) if is_column else None]
     # These floats have been permuted, so only a single channel leaves their order certain.
     is_permuted = targets.is_floating_point() and len(stored) > 3 and stored[1] > 1
     if not squeeze(stored[1:]):
@@ -93,19 +110,22 @@ def apply_form(form: TargetForm, targets: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def choose_form(trials: Sequence[FormTrial]) -> FormTrial:
-    """Return the first form with which the loss is a mean, or else the first that works."""
-    return next((trial for trial in trials if trial.is_mean), trials[0])
+    """Return the first form that works, unless a later one repairs it."""
+    return next((trial for trial in trials if trial.repairs(trials[0])), trials[0])
 
 
-def describe_form(chosen: FormTrial, trials: Sequence[FormTrial], stored: Shape) -> str:
-    """Return a note on the form that a loss gets, and why it is not the stored one."""
+def describe_form(chosen: FormTrial, trials: Sequence[FormTrial], given: Shape) -> str:
+    """Return a note on the form that a loss gets, given the shape from a DataLoader."""
     text = f"the loss gets targets of shape {format_batch_shape(chosen.shape[1:])}"
-    if chosen.form == TargetForm():
-        return f"{text}, as from a DataLoader"
-    if chosen.form.as_floats:
-        text += " as floats"
-    problem = "is no mean over samples" if trials[0].form == TargetForm() else "fails"
-    return f"{text}, because it {problem} with the stored {format_batch_shape(stored[1:])}"
+    if not chosen.is_given:
+        text += " as floats" if chosen.form.as_floats else ""
+        problem = "is no mean over samples" if trials[0].is_given else "fails"
+        return f"{text}, because it {problem} with the stored {format_batch_shape(given[1:])}"
+    text += ", as from a DataLoader"
+    others = [trial for trial in trials if trial.differs_from(chosen)]
+    if others and not chosen.is_mean:
+        text += f"; it has another value for {format_batch_shape(others[0].shape[1:])}"
+    return text
 
 
 def doubt_form(used: FormTrial, trials: Iterable[FormTrial], *, is_former: bool) -> str:
@@ -115,15 +135,14 @@ def doubt_form(used: FormTrial, trials: Iterable[FormTrial], *, is_former: bool)
     others = [
         trial
         for trial in trials
-        if not (trial.broadcasts or math.isclose(trial.value, used.value, rel_tol=1e-6))
-        and (used.broadcasts or trial.is_mean or trial.form == TargetForm())
+        if trial.differs_from(used) and (used.broadcasts or trial.repairs(used) or trial.is_given)
     ]
     if not others:
         return ""
     other = choose_form(others)
     sizes = ", ".join(map(str, (-1, *other.shape[1:])))
     remedy = f"begin the loss with targets = targets.reshape({sizes})"
-    if is_former and (other.is_mean or other.form == TargetForm()):
+    if is_former and (other.is_mean or other.is_given):
         remedy += ', or set defaults = "0.14", and start a new run'
     effect = "broadcasts them, and so compares each output with the targets of all samples"
     return (

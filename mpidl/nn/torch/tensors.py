@@ -77,11 +77,11 @@ def to_array(tensor: Any, device: TorchDevice = PROCESSORS) -> Array:
     return device.array(to_channels_last(tensor).contiguous())
 
 
-def _is_one_sample(batch: object) -> bool:
+def _is_one_sample(batch: torch.Tensor) -> bool:
     """Return whether a batch has one sample, and is not traced or compiled for any number."""
     if type(batch) is not torch.Tensor or torch.jit.is_tracing() or torch.compiler.is_compiling():
         return False
-    return batch.shape[0] == 1
+    return len(batch) == 1
 
 
 def _restore_batch_axis(outputs: object) -> object:

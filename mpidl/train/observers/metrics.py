@@ -90,8 +90,9 @@ class MetricsObserver(Observer):
 
     def _add_step(self, record: StepRecord, size: Mapping[str, int]) -> None:
         values = {"epoch": record.epoch, "loss": record.loss, **record.updates, **record.metrics}
-        values |= {"lr": record.lr, **size, **self._spent(record.step, often=True)}
-        self._add("step", record.step, values | asdict(record.totals))
+        values |= {"lr": record.lr, **size}
+        spent = self._spent(record.step, often=True)
+        self._add("step", record.step, values | spent | asdict(record.totals))
 
     def recovered(self, record: Recovery) -> None:
         values = {"lost": record.lost, "ranks": record.ranks, "seconds": record.seconds}

@@ -10,6 +10,7 @@ import mpidl.torch as hvd  # noqa: E402
 from mpidl.comm.context import init  # noqa: E402
 from tests.ranks.differential.jobs import Job, draw_job, run_job  # noqa: E402
 from tests.ranks.differential.outcomes import run_case  # noqa: E402
+from tests.ranks.differential.own_losses import LOSS_SEEDS  # noqa: E402
 from tests.ranks.differential.recipes import INTERFACE_SEEDS, Recipe, draw  # noqa: E402
 
 pytestmark = pytest.mark.mpi
@@ -84,6 +85,14 @@ def test_a_rank_without_samples_joins_batch_norm_with_valid_ids(context, folder)
 @pytest.mark.parametrize("index", range(FULL_CASES))
 def test_generated_interfaces_and_gains_equal_pytorch(index, context, folder):
     assert_acceptable(INTERFACE_SEEDS + index, context, folder)
+
+
+@pytest.mark.ci("0", "1", "2", "3")
+@pytest.mark.slow
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("index", range(3 * FULL_CASES))
+def test_generated_losses_equal_a_data_loader_loop(index, context, folder):
+    assert_acceptable(LOSS_SEEDS + index, context, folder)
 
 
 ROUTES = {

@@ -195,8 +195,7 @@ def test_a_classifier_may_return_its_features(train, command):
     ("forward", "loss", "options", "term"),
     [
         ("self.a(h), h", None, "", "needs a custom PyTorch loss"),
-        ("self.b(h)", "outputs.mean()", "", "1 for outputs[:, 1:2]"),
-        ("self.b(h)", "outputs.mean()", "--set task.prediction=3", "must name a part"),
+        ("self.b(h)", "outputs.mean()", "--set task.prediction=3", "1 for outputs[:, 1:2]"),
         ("self.a(h), h.sum()", "outputs[0].mean()", "", "one row per sample"),
         ("self.a(h), h @ h.T", "outputs[0].mean()", "", "with 3 samples"),
         ("(self.a(h), h) if self.training else h", "outputs[0].mean()", "", "in each pass"),

@@ -147,11 +147,11 @@ def _agrees(actual: Floats, predictor: Predictor, batch: Batch) -> bool:
         tolerance = HALF_TOLERANCE
     outputs = np.array(run_network(predictor.inputs, batch), np.float64)
     outputs = outputs.reshape(len(outputs), -1)
-    if actual.size != outputs.size:
-        return False
     margin = tolerance * np.abs(outputs[np.isfinite(outputs)]).max(initial=1)
     margin += _measure_log_rounding(predictor, batch)
     low, high = (bound.ravel().astype(actual.dtype) for bound in _bound(task, outputs, margin))
+    if actual.size != low.size:
+        return False
     rounding = 4 * np.spacing(np.maximum(abs(low), abs(high)))
     is_close = (low - rounding <= actual) & (actual <= high + rounding)
     return bool(is_close[np.isfinite(rounding)].all())

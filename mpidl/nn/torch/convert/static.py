@@ -36,8 +36,8 @@ class RowArguments(Arguments):
         """Return `arguments` as a calling convention that takes rows of concatenated fields."""
         return cls(arguments.fields, arguments.names)
 
-    def call(self, module: Any, inputs: Any) -> Any:
-        return super().call(module, self.split(inputs) if self.fields else inputs)
+    def call(self, module: Any, inputs: Any, *, is_trial: bool = False) -> Any:
+        return super().call(module, self.split(inputs) if self.fields else inputs, is_trial=is_trial)
 
     def split(self, rows: Any) -> dict[str, Any]:
         """Split a batch of rows (n, elements) into fields with PyTorch's channels-first layout."""
