@@ -98,6 +98,7 @@ def _isolate_test(request: pytest.FixtureRequest) -> Iterator[None]:
     _protect_captured_stderr()
     _forget_encrypted_inputs()
     _forget_backend()
+    _forget_stated_arithmetic()
     with pytest.MonkeyPatch.context() as patch:
         if nccl := sys.modules.get("mpidl.comm.device.nccl"):
             # The GPU groups of earlier tests must not count against the limit.
@@ -130,6 +131,14 @@ def _forget_encrypted_inputs() -> None:
     """Keep the files that one test has decrypted from deciding how the next one's are written."""
     if sealed := sys.modules.get("mpidl.storage.sealed"):
         sealed._inputs.clear()
+
+
+def _forget_stated_arithmetic() -> None:
+    """Let each test get the notes that a process logs only once."""
+    if ranks := sys.modules.get("mpidl.nn.ranks"):
+        ranks.state_arithmetic.cache_clear()
+    if weights := sys.modules.get("mpidl.torch.batches.weights"):
+        weights.batch_weights.norm_calls = weights.BatchWeights().norm_calls
 
 
 def _forget_backend() -> None:

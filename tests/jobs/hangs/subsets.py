@@ -84,7 +84,7 @@ def enter_blocks(stack, rng, seed, job, world):
     def enter_reader():
         with data.ShardWriter(f"{seed}-inputs", comm=comm, shared=True, overwrite=True) as writer:
             writer.append(x=np.full((2, 1), job.rank + 1.0))
-        driver = "mpio" if hdf5.is_parallel() else "posix"
+        driver = rng.choice(["mpio", "mpio-collective"]) if hdf5.is_parallel() else "posix"
         reader = data.Reader(f"{seed}-inputs", comm=comm, driver=driver)
         if is_explicit:
             stack.callback(reader.close)  # as in a `finally`

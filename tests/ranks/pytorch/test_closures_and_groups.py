@@ -8,13 +8,10 @@ import pytest
 
 from mpidl.errors import ConfigError
 from mpidl.log import logger
-from mpidl.nn.ranks import state_arithmetic
 from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
-from mpidl.nn.torch.norm_calls import NormCallLog  # noqa: E402
-from mpidl.torch.batches.weights import batch_weights  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
 
@@ -26,8 +23,6 @@ def logged(monkeypatch):
     texts = []
     for level in ("notice", "warning", "shared_warning"):
         monkeypatch.setattr(logger, level, texts.append)
-    monkeypatch.setattr(batch_weights, "norm_calls", NormCallLog("synchronized=False"))
-    state_arithmetic.cache_clear()
     yield lambda term: hvd.broadcast_object(sum(term in text for text in texts))
     hvd.shutdown()
 

@@ -324,7 +324,9 @@ def test_the_defaults_select_the_recipe(options, read_log):
     plain, log = fit()
     assert log.count("defaults = ") == 1
     steps = int(20 * fleet.ranks.chosen()._recipe_warmup)
-    assert fit(defaults="0.12") == (fit(recipe=True, warmup_steps=steps)[0], "")
+    values, log = fit(defaults="0.12")
+    assert values == fit(recipe=True, warmup_steps=steps)[0]
+    assert log.count("\n") == log.count("Adam's learning rate") == ("strategy" in options)
     assert fit(defaults="0.12", recipe=False)[0] == plain
     with raises(ConfigError, setting="defaults"):
         fleet.init(defaults="0.1.2")

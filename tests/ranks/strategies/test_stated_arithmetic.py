@@ -12,7 +12,6 @@ import mpidl
 from mpidl import fleet, nn, optim
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
-from mpidl.nn.ranks import state_arithmetic
 from tests.support.raising import raises
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
@@ -25,7 +24,6 @@ def logged(context, monkeypatch):
     texts = []
     for level in ("notice", "warning"):
         monkeypatch.setattr(logger, level, texts.append)
-    state_arithmetic.cache_clear()
     return lambda: [text for some in context.allgather_object(texts, list[str]) for text in some]
 
 
