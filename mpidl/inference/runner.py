@@ -30,6 +30,7 @@ PREDICT = "predict_step"
 VALUE = "value"  # the name of an output that is not in a dict
 # An array with a row for each sample, or a list with a string or an array for each sample
 OutputColumn = NDArray[Any] | list[NDArray[Any]] | list[str]
+EDITED = "; for a run, name the edited module with --code FILE.py:NAME"
 DEFINE = (
     "define predict_step(self, batch), which returns a tensor with a row for each sample, a list "
     "with a tensor or a string for each sample, or a dict of these"
@@ -197,7 +198,7 @@ class ModuleRunner:
             raise MpidlError(
                 f"the model fails on the {describe_samples(position.samples)}: {cause}",
                 where=self.title,
-                remedy="correct the code, or the samples that it cannot process",
+                remedy=f"correct the code, or the samples that it cannot process{EDITED}",
             ) from error
 
     def _call_forward(self, batch: Any) -> Any:
@@ -311,6 +312,7 @@ def _to_host_array(value: Any, name: str, where: str, *, copy: bool = True) -> N
 
 def output_error(name: str, what: str, where: str, remedy: str = DEFINE) -> ConfigError:
     """Return the error for an output that cannot be assigned to samples."""
+    remedy += EDITED
     return ConfigError(
         f"the output {name!r} {what}", where=where, setting="model.name", remedy=remedy
     )

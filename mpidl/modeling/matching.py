@@ -310,6 +310,8 @@ def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> st
     def describe(shape: tuple[int, ...], joined: Sequence[FieldSpec], last: str = "channel") -> str:
         first = next(field for field in joined if not field.repeated_over)
         names = _name_axes(task, first, fields, len(shape), last)
+        if len(names) < len(shape):  # a static field of a rollout lacks axes of the input
+            names = ()
         order = ""
         if len(joined) > 1 and len(shape) > 1 and not isinstance(task, Rollout):
             if names and names[-1] not in MAP_AXES:

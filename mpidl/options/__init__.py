@@ -219,15 +219,20 @@ def is_section(kind: Any) -> bool:
     return plain and issubclass(kind, Section)
 
 
+def _write_placeholder(key: str, kind: Any) -> str:
+    """Return a TOML line for a key, with quotes only if its value may be a string."""
+    return f'{key} = "..."' if re.search(r"\b(str|Literal|Path)\b", str(kind)) else f"{key} = ..."
+
+
 def _missing(place: Place, key: str, kind: Any) -> ConfigError:
     name = place.name(key)
     if is_section(kind):
-        required = [field.name for field in fields_of(kind) if field.required]
-        lines = ", ".join(f'{key} = "..."' for key in required)
+        required = [field for field in fields_of(kind) if field.required]
+        lines = ", ".join(_write_placeholder(field.name, field.type) for field in required)
         remedy = f"add [{name}] and below it {lines}"
         return place.error(f"the section [{name}] is missing", key, remedy=remedy)
     section = ".".join(place.path)
-    example = f'add {key} = "..." to the section [{section}], or --set {name}=...'
+    example = f"add {_write_placeholder(key, kind)} to the section [{section}], or --set {name}=..."
     if section == "loss":
         example += (
             ". A loss gets only (outputs, targets) from a batch: wrap it in such a function, or "

@@ -298,7 +298,7 @@ class Processor:
                 raise ValueError(f"expected 8 bits per channel, got the mode {image.mode}")
             encoded = self.image_processor(images=image.convert("RGB"), return_tensors="pt")
         except failures as error:
-            remedy = "give an image file, or an array of shape (height, width, channels)"
+            remedy = "convert it to a PNG file or an array (height, width, channels) of uint8"
             raise DataError(f"the image cannot be processed: {error}", remedy=remedy) from error
         return EncodedRecord({name: values[0] for name, values in encoded.items()})
 

@@ -258,7 +258,7 @@ class FieldSurvey:
                         has_groups or not self._unpack_alike(first, dataset)
                     ):
                         what = f"has {actual}, but {first.name.lstrip('/')!r} has {expected}"
-                        raise self._error(dataset, what, "select only arrays of one kind")
+                        raise self._error(dataset, what, "store both with one dtype and layout")
                     order = tuple(range(dataset.ndim))
                     if any(joined.first.names):
                         grid = read_hdf5_grid(dataset, file)

@@ -192,7 +192,8 @@ class WorkChooser:
                 work = VolumeWork(predictor, samples, *details)
             elif predictor.spec.tiles and getattr(samples, "varies", False):
                 what = "a quantized or split model cannot take samples of different sizes"
-                raise ConfigError(what, file=choice.name, remedy="use the run's own checkpoint")
+                remedy = "name the run's own checkpoint, and omit --parallel"
+                raise ConfigError(what, file=choice.name, remedy=remedy)
             else:
                 work = ArrayWork(predictor, samples, *details)
         if isinstance(samples, RawSamples):

@@ -324,7 +324,7 @@ class H1Loss(RegressionLoss):
                 f"the H1 loss needs fields of at least {len(ENDS)} points along each axis, but "
                 f"outputs have the shape {tuple(output_shape)}",
                 setting="loss.name",
-                remedy="choose a model of fields (fno, unet), or the loss relative_l2",
+                remedy='set loss.name = "relative_l2"',
             )
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 
@@ -138,6 +139,24 @@ def test_the_remedies_of_interleaved_stages(tmp_path, mistake, remedy, settings)
     expect(train(tmp_path, 2, mistake), remedy)
     job = train(tmp_path, 2, mistake, *settings)
     assert job.status == 0, job.err
+
+
+def test_volumes_of_several_sizes_are_predicted_without_a_split(tmp_path):
+    for size in (8, 9, 10):
+        with h5py.File(tmp_path / f"{size}.h5", "w") as file:
+            file.update(x=np.eye(size, dtype="f4")[..., None], y=np.eye(size, dtype=int))
+    files = map(str, sorted(tmp_path.glob("*.h5")))
+    data, run = f"{tmp_path}/data", f"{tmp_path}/run"
+    mpidl(1, "index", *files, "--sample-per=file", "--feature=x", "--label=y", f"--out={data}")
+    (tmp_path / "run.toml").write_text(
+        f'data = {{train = "{data}", tile = [8, 8]}}\naugment.patch.size = [8, 8]\n'
+        f'model = {{name = "unet", size = "tiny"}}\n'
+        f'train = {{epochs = 1, global_batch = 3, output = "{run}"}}\n'
+    )
+    assert train(tmp_path, 1).status == 0
+    predict = "predict", run, data, f"--out={tmp_path}/out.h5"
+    expect(mpidl(2, *predict, "--parallel=tensor=2"), "omit --parallel")
+    assert mpidl(2, *predict).status == 0
 
 
 def test_a_loss_that_is_not_finite_is_said_once(run_folder: Path) -> None:

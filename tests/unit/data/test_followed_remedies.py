@@ -11,6 +11,7 @@ from pyarrow import parquet
 
 from mpidl.data.schema.manifest import load_manifest
 from tests.support.data.opened import read_all
+from tests.support.tiny_models import save_tiny
 
 SETTINGS = """
 data.train = "data"
@@ -217,3 +218,67 @@ def test_an_empty_field_is_dropped(shell):
     option = find_remedy(shell(command, fails=True), "omit it with (.*?),")
     shell(f"{command} {option.replace('NAME', 'z')}")
     assert set(read_all("data")) == {"x", "y"}
+
+
+MODULE = """
+import torch
+
+class Net(torch.nn.Linear):
+    def __init__(self, width: int):
+        super().__init__(width, 1)
+
+    def training_step(self, batch):
+        return ((self(batch["features"])[:, 0] - batch["label"]) ** 2).mean()
+
+    def predict_step(self, batch):
+        return {"y": self(batch["features"]).mean()}
+"""
+
+
+def test_a_missing_option_and_an_edited_module(shell, regression):
+    pytest.importorskip("torch")
+    Path("net.py").write_text(MODULE)
+    settings = SETTINGS.replace('"mlp", hidden = [4]', '"net.py:Net"')
+    Path("run.toml").write_text(settings)
+    line = find_remedy(shell("train run.toml", fails=True), "add (.*) to the section")
+    Path("run.toml").write_text(settings.replace('Net"', f'Net", {line.replace("...", "2")}'))
+    shell("train run.toml")
+    predict = "predict run data --out p.csv"
+    option = find_remedy(shell(predict, fails=True), "(--code FILE.py:NAME)")
+    Path("net.py").write_text(MODULE.replace('"]).mean()}', '"])[:, 0]}'))
+    shell(f"{predict} {option.replace('FILE.py:NAME', 'net.py:Net')}")
+    assert len(Path("p.csv").read_text().splitlines()) == 1 + 24
+
+
+def test_a_loss_of_fields_is_replaced(shell, regression):
+    message = shell("train run.toml --set loss.name=h1", fails=True)
+    shell("train run.toml --set " + find_remedy(message, "set (.*)").replace(" ", ""))
+
+
+def test_groups_of_two_dtypes_are_converted(shell):
+    command = "shard a.h5 --feature run/*/x --out data"
+    write_arrays(**{"run/a/x": draw(4, 3), "run/b/x": np.ones((4, 3), "i4")})
+    assert "one dtype" in shell(command, fails=True)
+    write_arrays(**{"run/a/x": draw(4, 3), "run/b/x": np.ones((4, 3), "f4")})
+    shell(command)
+    assert len(read_all("data")["x"]) == 8
+
+
+@pytest.mark.ci
+def test_an_image_of_16_bits_is_converted(shell):
+    image = pytest.importorskip("PIL.Image")
+    save_tiny(Path("vit"), "ViTForImageClassification")
+    pixels = np.arange(256, dtype="u2").reshape(16, 16)
+    image.fromarray(pixels * 256).save("a.png")
+    dtype = find_remedy(shell("predict vit a.png --out p.csv", fails=True), r"of (uint\d+)")
+    image.fromarray(pixels.astype(dtype)).save("a.png")
+    shell("predict vit a.png --out p.csv")
+
+
+def test_a_static_field_is_named_and_its_shape_is_shown(shell):
+    write_arrays(land=draw(4, 8, 8), u=draw(4, 3, 8, 8, 1))
+    shell("shard a.h5 --axes u=sample,time,y,x,channel --axes land=sample,y,x --out data")
+    Path("run.toml").write_text(SETTINGS.replace('"mlp", hidden = [4]', '"unet", size = "tiny"'))
+    train = "train run.toml --set task.name=rollout --set train.global_batch=4 --set task.static="
+    name = find_remedy(shell(f"""{train}'["mask"]'""", fails=True), r"choose from (\w+)")
+    assert "the model gets (n, 8, 8, 2)" in shell(f"""{train}'["{name}"]'""")
