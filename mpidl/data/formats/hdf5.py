@@ -126,7 +126,8 @@ class Hdf5Importer(Importer):
                 is_sliced = True
             if options.part is not None:
                 what = "--part needs arrays with names such as x_train and x_test"
-                raise DataError(what, option="--part", remedy="name only the files of that part")
+                remedy = "omit --part, and name only the files of that part"
+            raise DataError(what, option="--part", remedy=remedy)
         if is_sliced or per is None:
             return open_slices(paths, roles, per, context)
         return Hdf5Samples(paths, per, roles, context).source(context)

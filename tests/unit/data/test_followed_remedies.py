@@ -282,3 +282,10 @@ def test_a_static_field_is_named_and_its_shape_is_shown(shell):
     train = "train run.toml --set task.name=rollout --set train.global_batch=4 --set task.static="
     name = find_remedy(shell(f"""{train}'["mask"]'""", fails=True), r"choose from (\w+)")
     assert "the model gets (n, 8, 8, 2)" in shell(f"""{train}'["{name}"]'""")
+
+
+def test_a_part_of_files_without_parts_is_omitted(shell):
+    write_arrays(**{"run/a/x": draw(4, 3), "run/b/x": draw(4, 3)})
+    command = "shard a.h5 --feature run/*/x --out data"
+    assert find_remedy(shell(f"{command} --part test", fails=True), "omit (--part)")
+    shell(command)
