@@ -3,14 +3,20 @@
 import shutil
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 
 import mpidl
 from mpidl.cli.main import main
+from mpidl.comm.objects import ErrorRecord
+from mpidl.data.schema.manifest import load_manifest
+from mpidl.errors import DryRunError, Reason, with_reason
+from mpidl.modeling.module_search import may_be_due_to_made_up_values
 from mpidl.observe.metrics import read_metrics
 from mpidl.report.charts import run_charts
 from mpidl.report.facts import RunFacts
+from mpidl.report.page import _column_types
 from mpidl.serving.workers.worker import Load, ServedModel
 
 torch = pytest.importorskip("torch")
@@ -293,3 +299,19 @@ def test_the_charts_omit_a_last_batch_of_one_sample(train):
     assert [r["step"] for r in records if r["kind"] == "step" and "samples" in r][:2] == [4, 8]
     chart = next(run_charts(RunFacts(Path("run"), {}, records)))
     assert list(chart.lines[0].x) == [1, 3, 7, 11, 15, 19, 23]
+
+
+def test_the_reason_of_an_error_survives_a_new_wording_and_the_way_to_another_rank():
+    error = with_reason(Reason.MADE_UP_VALUES, DryRunError("fails")).replace(what="a", remedy="b")
+    record = msgspec.msgpack.decode(msgspec.msgpack.encode(ErrorRecord.of(error)), type=ErrorRecord)
+    assert may_be_due_to_made_up_values(record.error())
+    assert not may_be_due_to_made_up_values(DryRunError("fails", remedy=error.remedy))
+
+
+def test_the_report_lists_columns_in_the_order_of_their_field(command):
+    rows = np.column_stack([np.arange(60), np.random.default_rng(0).normal(size=(60, 3))])
+    np.savetxt("t.csv", rows, "%g", ",", header="time,a,load,b", comments="")
+    command("shard t.csv --label load --frames 3 --ahead 1 --out data")
+    manifest = load_manifest("data")
+    field = manifest.fields["features"]
+    assert _column_types(manifest.plan, "features", field) == ", ".join(field.columns)

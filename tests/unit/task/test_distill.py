@@ -109,5 +109,6 @@ def test_float32_is_close_to_float64() -> None:
         assert found.total == pytest.approx(reference(x, t, y, 4.0).sum(), rel=1e-4), name
 
 
-def test_only_rollouts_and_custom_steps_cannot_have_a_teacher() -> None:
-    assert [name for name in TASKS if TASKS[name].soft is None] == ["rollout", "custom"]
+def test_only_rollouts_and_custom_tasks_cannot_have_a_teacher() -> None:
+    without = [name for name in TASKS if TASKS[name].soft is None]
+    assert without == ["rollout", "custom_loss", "custom"]

@@ -37,7 +37,9 @@ class RowArguments(Arguments):
         return cls(arguments.fields, arguments.names)
 
     def call(self, module: Any, inputs: Any, *, is_trial: bool = False) -> Any:
-        return super().call(module, self.split(inputs) if self.fields else inputs, is_trial=is_trial)
+        return super().call(
+            module, self.split(inputs) if self.fields else inputs, is_trial=is_trial
+        )
 
     def split(self, rows: Any) -> dict[str, Any]:
         """Split a batch of rows (n, elements) into fields with PyTorch's channels-first layout."""
