@@ -127,7 +127,7 @@ class Hdf5Importer(Importer):
             if options.part is not None:
                 what = "--part needs arrays with names such as x_train and x_test"
                 remedy = "omit --part, and name only the files of that part"
-            raise DataError(what, option="--part", remedy=remedy)
+                raise DataError(what, option="--part", remedy=remedy)
         if is_sliced or per is None:
             return open_slices(paths, roles, per, context)
         return Hdf5Samples(paths, per, roles, context).source(context)
