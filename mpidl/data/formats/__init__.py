@@ -206,14 +206,7 @@ def _open_inputs(
             format = "text"
             importer, given = _choose_importer(paths, format, options)
     is_table = not (format or options.get("text") or options.get("template"))
-    files = [*paths, *roles.label_files]
-    several = _several_formats(files, importer, given) if is_table else []
-    if roles.label_files and issubclass(importer, TableImporter):
-        source = open_paired(several or [(importer, given)] * len(files), paths, roles, context)
-    elif several:
-        source = open_apart(several, paths, roles, context)
-    else:
-        source = _open_or_merge(importer, paths, roles, given, context)
+    source = _import(importer, paths, roles, given, context, may_mix=is_table)
     with together(context, f"opening {where}"):
         source = keeping_first(source) if roles.in_place else source
         roles = with_field_names(roles, source)
@@ -237,6 +230,25 @@ def _open_inputs(
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = _with_opener(with_past_fields(source, copied), results)
         return source if known else check_plan_applies(source, roles.plan, where)
+
+
+def _import(
+    importer: type[Importer],
+    paths: Sequence[Path],
+    roles: Roles,
+    options: Section,
+    context: Context | None,
+    *,
+    may_mix: bool,
+) -> Source:
+    """Run the importer, or with `may_mix` the importer of each table's format. Collective."""
+    files = [*paths, *roles.label_files]
+    several = _several_formats(files, importer, options) if may_mix else []
+    if roles.label_files and issubclass(importer, TableImporter):
+        return open_paired(several or [(importer, options)] * len(files), paths, roles, context)
+    if several:
+        return open_apart(several, paths, roles, context)
+    return _open_or_merge(importer, paths, roles, options, context)
 
 
 def _find_files(

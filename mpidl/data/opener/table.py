@@ -94,5 +94,7 @@ def _with_unsigned(
 def _copy_column(column: arrow.ChunkedArray, kind: arrow.DataType) -> arrow.Array:
     """Return a copy of a column, since a view would keep its whole result in memory."""
     if column.null_count == len(column):
+        if isinstance(kind, arrow.BaseExtensionType):  # pyarrow 16 crashes on its own such nulls
+            return kind.wrap_array(arrow.nulls(len(column), kind.storage_type))
         return arrow.nulls(len(column), kind)
     return arrow.concat_arrays(column.chunks).cast(kind, safe=False)
