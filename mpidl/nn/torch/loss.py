@@ -39,7 +39,7 @@ from mpidl.nn.torch.target_forms import (
     FormTrial,
     apply_form,
     choose_form,
-    describe_form,
+    describe_chosen_form,
     doubt_form,
     list_forms,
 )
@@ -339,7 +339,7 @@ class TorchLoss(Loss, PythonState):
             chosen = choose_form(trials)
             self.target_form = chosen.form
             self.form_warning = doubt_form(chosen, trials, is_former=False)
-            self.form_note = describe_form(chosen, trials, forms[0].shape_of(oriented.shape))
+            self.form_note = describe_chosen_form(chosen, trials, forms[0].shape_of(oriented.shape))
         self._examine(x, stored)
 
     def _try_forms(self, x: Tensor, targets: Tensor, forms: list[TargetForm]) -> list[FormTrial]:

@@ -114,7 +114,7 @@ def choose_form(trials: Sequence[FormTrial]) -> FormTrial:
     return next((trial for trial in trials if trial.repairs(trials[0])), trials[0])
 
 
-def describe_form(chosen: FormTrial, trials: Sequence[FormTrial], given: Shape) -> str:
+def describe_chosen_form(chosen: FormTrial, trials: Sequence[FormTrial], given: Shape) -> str:
     """Return a note on the form that a loss gets, given the shape from a DataLoader."""
     text = f"the loss gets targets of shape {format_batch_shape(chosen.shape[1:])}"
     if not chosen.is_given:

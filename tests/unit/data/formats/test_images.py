@@ -108,14 +108,13 @@ def test_a_trained_model_takes_all_images_of_a_folder(tmp_path: Path) -> None:
     assert source.keys == ["new.png", "old/a.png"] and source.notes == ()
 
 
-def test_a_trained_model_needs_no_class_folders(tmp_path: Path) -> None:
+def test_images_need_no_class_folders(tmp_path: Path) -> None:
     image = pytest.importorskip("PIL.Image")
     image.fromarray(np.full((2, 2), 7, np.uint8)).save(tmp_path / "new.png")
     source = open_source([tmp_path], known={"image": {}})
     assert list(source.read(0, 1)) == ["image"] and source.keys == ["new.png"]
-    with raises(DataError, match="class folders", file=tmp_path) as caught:
-        open_source([tmp_path])
-    assert "folder/class/image.png" in caught.value.remedy
+    source = open_source([tmp_path])
+    assert list(source.fields) == ["image"] and "folder/class/image.png" in source.notes[-1]
     (tmp_path / "tables").mkdir()
     (tmp_path / "tables" / "a.npy").touch()
     with pytest.raises(DataError) as caught:
