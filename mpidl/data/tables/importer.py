@@ -55,11 +55,11 @@ class TableImporter(Importer):
         return open_apart(importers, paths, roles, context)
 
 
+Importers = Sequence[tuple[type[TableImporter], Any]]
+
+
 def open_apart(
-    importers: Sequence[tuple[type[TableImporter], Any]],
-    paths: Sequence[Path],
-    roles: Roles,
-    context: Context | None = None,
+    importers: Importers, paths: Sequence[Path], roles: Roles, context: Context | None = None
 ) -> Source:
     """Parse each file separately and concatenate the tables. Collective if `context` is given.
 
@@ -69,10 +69,7 @@ def open_apart(
     from mpidl.data.tables.union import UnitedTable
 
     with together(context, "reading the files one by one"):
-        parts = [
-            (path, importer.table([path], roles, options, None))
-            for path, (importer, options) in zip(paths, importers, strict=True)
-        ]
+        parts = _open_each(importers, paths, roles)
         empty = roles.left_out()
         file = UnitedTable(parts, roles, empty)
         columns = dict(roles.plan.columns)
@@ -83,10 +80,7 @@ def open_apart(
 
 
 def open_paired(
-    importers: Sequence[tuple[type[TableImporter], Any]],
-    paths: Sequence[Path],
-    roles: Roles,
-    context: Context | None = None,
+    importers: Importers, paths: Sequence[Path], roles: Roles, context: Context | None = None
 ) -> Source:
     """Join tables with `roles.label_files` row by row. Collective if `context` is given.
 
@@ -96,14 +90,18 @@ def open_paired(
     from mpidl.data.tables.paired import PairedTable
 
     with together(context, "pairing the tables"):
-        parts = [
-            (path, importer.table([path], roles, options, None))
-            for path, (importer, options) in zip(
-                [*paths, *roles.label_files], importers, strict=True
-            )
-        ]
+        parts = _open_each(importers, [*paths, *roles.label_files], roles)
         file = PairedTable(parts[: len(paths)], parts[len(paths) :], roles)
     return _read(file, [*paths, *roles.label_files], file.roles, context)
+
+
+def _open_each(
+    importers: Importers, paths: Sequence[Path], roles: Roles
+) -> list[tuple[Path, TableFile]]:
+    return [
+        (path, importer.table([path], roles, options, None))
+        for path, (importer, options) in zip(paths, importers, strict=True)
+    ]
 
 
 def _read(file: TableFile, paths: Sequence[Path], roles: Roles, context: Context | None) -> Source:

@@ -7,8 +7,11 @@ import h5py
 import numpy as np
 import pytest
 
+from mpidl import load_model
+from mpidl.errors import ShapeError
 from tests.support.commands import configure
 from tests.support.data.opened import read_all
+from tests.support.raising import raises
 
 
 def write_runs(change, names=("x", "y"), prefix="run"):
@@ -87,6 +90,22 @@ def test_a_measurement_that_is_named_like_an_id(shell):
     option = re.search(r"warning: .*glcm_Id.* add (--read \S+)", message)[1]
     shell(f"shard a.csv {option} --out data")
     np.testing.assert_allclose(read_all("data")["features"], values[:, :2], atol=1e-4)
+
+
+def test_levels_before_the_grid(shell):
+    xarray = pytest.importorskip("xarray")
+    values = np.random.default_rng(0).random((8, 3, 4, 6), "f4")
+    variable = ("time", "lev", "y", "x"), values
+    xarray.Dataset(dict.fromkeys(["q", "p", "unused"], variable)).to_netcdf("a.nc")
+    shell("shard a.nc --feature q --label p --out data")
+    config = configure(Path.cwd(), "unet")
+    shell(f"train {config} --set train.global_batch=4")
+    assert "unused" not in shell("predict run a.nc --out p.npz")
+    model = load_model("run")
+    with raises(ShapeError, column="q", match=re.escape("x.transpose(0, 2, 3, 1)")):
+        model(values)
+    actual = model(values.transpose(0, 2, 3, 1))
+    np.testing.assert_allclose(actual, np.load("p.npz")["value"], atol=1e-5)
 
 
 def write_series(name, suffix, restarts=True):
