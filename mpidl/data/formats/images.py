@@ -27,16 +27,19 @@ from mpidl.data.sources.image_decoding import (
     SkippedFiles,
     find_images,
     is_hidden,
+    walk_files,
 )
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Importer, Roles, Source
 from mpidl.data.sources.tiff import Raster, read_tiff
+from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading
 
 # If all subfolders have such names, they are splits, or images and masks, instead of classes
 _PARTS = {"train", "training", "test", "testing", "val", "valid", "validation"}
+_NOTES = {"", ".txt", ".md", ".csv", ".json", ".xml", ".yaml", ".db"}  # suffixes beside images
 _MASKED = {"image", "images", "img", "imgs", "mask", "masks"}
 _TIFF = (".tif", ".tiff")
 _PAGES = "pages"  # key in `Field.reference` if each page of a TIFF stack is a sample
@@ -123,7 +126,7 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
         for path in find_images(each, left_out)
     ]
     labeled = bool(files)
-    if not labeled and (trained or left_out.loose):
+    if not labeled and (trained or _is_mostly_images(folder, len(left_out.loose))):
         left_out.loose = []
         files = [(path, 0) for path in find_images(folder, left_out)]
     if not files:
@@ -149,6 +152,19 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
             "each image and its label in a function for --open"
         )
     return replace(source, notes=tuple(notes))
+
+
+def _is_mostly_images(folder: Path, images: int) -> bool:
+    """Return whether the images in a folder are its samples, and not plots of other data."""
+    if not images:
+        return False
+    others = [
+        path
+        for path in walk_files(folder)
+        if path.suffix.lower() not in IMAGE_SUFFIXES and not is_hidden(path.name)
+    ]
+    are_notes = all(path.suffix.lower() in _NOTES and not is_hdf5(path) for path in others)
+    return not others or (are_notes and images >= max(len(others), 2))
 
 
 def _name_files(folder: Path) -> str:
