@@ -80,7 +80,7 @@ if [ "${HOROVOD_ENV:-}" ]; then
     bench horovod 600 python scripts/bench/collectives/beside_horovod.py
 fi
 if scripts/netns/cluster.sh possible; then
-    bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
+    bench nodes-link 900 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps
     bench links 900 scripts/bench/strategies/links.sh
     bench convergence 7200 scripts/bench/strategies/convergence.sh
