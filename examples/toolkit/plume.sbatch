@@ -35,7 +35,7 @@ stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its ti
         # but one that is stuck must not use one allocation after another.
         [ -n "$warned" ] || exit $status
         if [ "${SLURM_RESTART_COUNT:-0}" -ge 5 ]; then
-            echo "giving up: the job was requeued 5 times or more, and this stage has not stopped by itself"
+            echo "giving up: after 5 or more requeues, this stage has not stopped by itself"
             exit 1
         fi
     fi

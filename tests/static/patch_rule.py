@@ -17,6 +17,7 @@ from tests.static.source_tree import parse
 PACKAGE = ROOT / "mpidl" / "patches"
 OTHER_LIBRARIES = {
     "standard library": "_replace _asdict _make _fields _getframe _current_frames _exit _actions "
+    "_current_exceptions "
     "_SubParsersAction _option_string_actions _value2member_map_ _inheriting _initializing _inst "
     "_HelpAction _choices_actions _get_formatter _expand_help _reconstruct",
     "NumPy and CuPy": "_rand _bit_generator _c_contiguous",
