@@ -366,7 +366,8 @@ def note_roles(fields: Mapping[str, Field], candidates: Sequence[str] = ()) -> N
             )
         )
     tokens = any(field.role == "feature" and field.classes for field in fields.values())
-    if not tokens and not any(field.role == "label" for field in fields.values()):
+    are_photos = [*fields] == ["image"]  # their importer explains how they get labels
+    if not (tokens or are_photos or any(field.role == "label" for field in fields.values())):
         others = [name for name, field in fields.items() if field.role == "other"]
         known = ", ".join(candidates or others or fields)
         logger.info(

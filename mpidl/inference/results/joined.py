@@ -27,6 +27,7 @@ from mpidl.inference.results.csv_text import CsvCells
 from mpidl.inference.results.output import write_result
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
+from mpidl.task.spec import CUSTOM_LOSS
 
 SEPARATORS = ",", ";", "\t"  # preserved in the output; other separators become commas
 _MARK = next(mark for mark, encoding in MARKS.items() if encoding == "utf-8")
@@ -96,7 +97,9 @@ def name_columns(
         size = math.prod(shape)
         what = "predicted" if array in _PREDICTED else array
         names = [f"{'_'.join(targets)}_{what}"]
-        if size > 1 and size == len(targets):
+        if spec.task == CUSTOM_LOSS:  # no output is the prediction of a label
+            names = [f"{array}_{part}" for part in range(size)] if shape else [array]
+        elif size > 1 and size == len(targets):
             names = [f"{target}_{what}" for target in targets]
         elif shape:
             parts = classes if size == len(classes) and array == "probability" else range(size)

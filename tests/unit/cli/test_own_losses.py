@@ -210,6 +210,8 @@ def test_outputs_unlike_the_labels_are_written_as_they_are(train, command):
     assert min(mpidl.load("run").metrics["loss"]) == pytest.approx(loss, rel=1e-4)
     assert f"{loss:.4f}" in command("evaluate run --data t.csv")
     assert_all_routes_give(command, "output", outputs)
+    command("predict run t.csv --join --out joined.csv")
+    assert Path("joined.csv").read_text().startswith("p,q,r,sick,time,output_0\n")
     assert mpidl.load("run").predict(X) == pytest.approx(outputs.numpy(), abs=1e-5)
     assert mpidl.load_model("run")(COLUMNS, by_name=True).keys() == {"output"}
     if shutil.which("cc"):
