@@ -135,7 +135,7 @@ def _check_arguments(args: InitCommand) -> None:
             remedy="rename it",
         )
     if args.task == CUSTOM_LOSS:
-        what = f"the task {CUSTOM_LOSS} needs a module and a loss of your own"
+        what = f"the task {CUSTOM_LOSS} needs a custom module and a custom loss"
         remedy = "omit --task, and name them in [model] and [loss] of the new file"
         raise ConfigError(what, option="--task", remedy=remedy)
     refuse_existing(args.out, overwrite=args.overwrite)
