@@ -65,7 +65,7 @@ class ImagesImporter(Importer):
     model may also be listed as paths.
     """
 
-    INPUT = "a folder that has a folder of images for each class, or TIFF stacks (needs Pillow)"
+    INPUT = "a folder of images, with one subfolder per class if any, or TIFF stacks (needs Pillow)"
     SEVERAL_FILES = True
     FIXED_FIELDS = True
 
