@@ -292,23 +292,29 @@ def markdown(docstring: str | None, omitted: Collection[str] = ()) -> Iterator[s
         if ">>>" in body:
             yield code(body, "pycon")
         elif section in LISTS:
-            items = (
-                re.sub(r"^([\w*., ]+):", r"`\1`:", item)
-                for item in re.split(r"\n\b|\n(?=\*)", body)
-            )
-            yield "\n".join(wrap(f"* {item}", "  ") for item in items)
+            yield "\n".join(section_item(item) for item in re.split(r"\n\b|\n(?=\*)", body))
         elif block.startswith(" "):
             yield code(body, "text")
         else:
             yield block if re.search(r"^([|*-]|\d\.) ", block, re.MULTILINE) else wrap(block)
 
 
+def section_item(entry: str, indent: str = "") -> str:
+    """Convert "name: text" to a list item. Further keyword arguments become a nested list."""
+    keywords: list[str] = []
+    if entry.partition("\n")[0].endswith(": Further keyword arguments."):
+        entry, *keywords = re.split(r"\n +(?=[\w., ]+: [A-Z\"])", entry)
+    text = re.sub(r"^([\w*., ]+):", r"`\1`:", entry)
+    item = textwrap.indent(wrap(f"* {text}", "  ", 100 - len(indent)), indent)
+    return "\n".join([item, *(section_item(keyword, "    ") for keyword in keywords)])
+
+
 def code(text: str, language: str = "py") -> str:
     return f"```{language}\n{text}\n```"
 
 
-def wrap(text: str, indent: str = "") -> str:
+def wrap(text: str, indent: str = "", width: int = 100) -> str:
     words = " ".join(text.split())
     return textwrap.fill(
-        words, 100, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+        words, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
