@@ -52,19 +52,6 @@ LABEL = 100 + 10 * draw()["x"][:, 0, 0]
 
 
 @pytest.fixture
-def command(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-
-    def run(line, *, fails=False):
-        status = main(line.split())
-        text = "".join(capsys.readouterr())
-        assert bool(status) == fails, text
-        return " ".join(text.split())
-
-    return run
-
-
-@pytest.fixture
 def train(command):
     def run(forward, loss=None, options="", *, first=1, y=LABEL, fails=False):
         Path("net.py").write_text(NET.format(forward=forward, loss=loss))

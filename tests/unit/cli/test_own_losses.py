@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.cli.main import main
 from mpidl.comm.objects import ErrorRecord
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import DryRunError, Reason, with_reason
@@ -53,19 +52,6 @@ COLUMNS = {"p": X[:, 0], "q": X[:, 1], "r": X[:, 2]}
 LABELS = {"sick": SICK, "time": X[:, 1] + 20}
 BCE = "F.binary_cross_entropy_with_logits(o, y)"
 BROADCASTING = "((o.squeeze(1) - y) ** 2).mean()"
-
-
-@pytest.fixture
-def command(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-
-    def run(line, *, fails=False):
-        status = main(line.split())
-        text = "".join(capsys.readouterr())
-        assert bool(status) == fails, text
-        return " ".join(text.split())
-
-    return run
 
 
 @pytest.fixture
