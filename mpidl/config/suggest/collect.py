@@ -205,7 +205,7 @@ def read_manifest(
         others = {name: field for name, field in manifest.fields.items() if name not in features}
         named = name_space(manifest, features | others, staggered=wish.staggered)
     features = {name: named.get(name, field) for name, field in features.items()}
-    if wish.task == AUTO and not wish.labels and _are_trajectories(manifest, features):
+    if wish.task == AUTO and not wish.labels and are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")
     labels = _labels(manifest, wish, features, where)
     view = view_fields(manifest, features, labels, named, joins=wish.joins, task=wish.task)
@@ -244,7 +244,7 @@ def _are_unnamed_volumes(facts: Facts) -> bool:
     return len(facts.shape) == 4 and min(facts.shape[:-1]) >= FEWEST and facts.has_field_targets
 
 
-def _are_trajectories(manifest: Manifest, features: Mapping[str, Field]) -> bool:
+def are_trajectories(manifest: Manifest, features: Mapping[str, Field]) -> bool:
     """Return whether samples are unlabeled spatial fields with a time axis."""
     if any(field.role == "label" for field in manifest.fields.values()):
         return False
