@@ -140,6 +140,7 @@ class _Distributed(_Mixin):
             )
 
         def compute() -> Any:
+            self._is_synchronized = False  # only the closure's own call covers its gradients
             with torch.enable_grad():
                 loss = closure()
             exchange = self._exchange

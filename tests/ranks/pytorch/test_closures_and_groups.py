@@ -62,6 +62,21 @@ def test_a_closure_is_reduced_once_or_warns(op, synchronizes, skips, logged):
     assert logged("are summed over 3 ranks") == (op == hvd.Sum)
 
 
+def test_synchronizing_before_a_closure_does_not_cover_its_gradients():
+    weight = torch.nn.Parameter(torch.zeros(1))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
+
+    def closure():
+        weight.grad = torch.full((1,), float(hvd.rank()))
+        return weight.sum()
+
+    weight.sum().backward()
+    optimizer.synchronize()
+    with optimizer.skip_synchronize():
+        optimizer.step(closure)
+    assert weight.item() == -(hvd.size() - 1) / 2
+
+
 @pytest.mark.parametrize("op", [hvd.Sum, hvd.Average])
 def test_a_loss_that_is_summed_twice_gets_a_warning(op, logged):
     fit(op, reduces_loss=True)
