@@ -12,6 +12,7 @@ import ctypes
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -20,6 +21,7 @@ from typing import Any, ClassVar
 
 from mpidl.errors import STOPPED
 
+HOLD_SECONDS = 0.1  # between the checks of `_keep_holding`
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
 _FATAL = (*SIGNALS, signal.SIGUSR2, signal.SIGHUP, signal.SIGXCPU)  # as batch systems send them
 # Each returns whether a loop of the program has been told to stop; see `has_stopped`.
@@ -166,7 +168,16 @@ def hold_warning() -> None:
     if not _is_holding:
         _is_holding = True
         _take_held_warning()  # under `mpidl launch`, the signal is ignored without having arrived
+        threading.Thread(target=_keep_holding, name="mpidl-signal", daemon=True).start()
     replace_default_warning()
+
+
+def _keep_holding() -> None:
+    """Hold SIGUSR1 again after a program has restored the handler that it found, SIG_DFL."""
+    while _is_holding:
+        time.sleep(HOLD_SECONDS)
+        if is_holding_warning():
+            replace_default_warning()
 
 
 def is_holding_warning() -> bool:

@@ -18,6 +18,7 @@ LINES = 3  # frames that a report shows for each rank
 _STANDARD_LIBRARY = (f"{PurePath(threading.__file__).parent}/", "<frozen ")
 # Threads that run these functions never make a call for which another rank waits.
 PASSIVE_FUNCTIONS = (
+    "mpidl.comm.signals:_keep_holding",
     "mpidl.comm.watchdog:Watchdog.run",
     "mpidl.data.storage.stalls:StallReporter._run",
     "mpidl.fault.recorder:Recorder._heartbeat",

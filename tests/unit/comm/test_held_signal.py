@@ -6,6 +6,7 @@ import pytest
 
 from mpidl.comm import signals
 from mpidl.comm.signals import StopRequest, hold_warning, replace_default_warning
+from tests.jobs.helpers import wait_until
 
 
 @pytest.fixture(autouse=True, params=["mpirun", "launch"])
@@ -54,3 +55,10 @@ def test_ignoring_the_signal_is_no_stop():
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     with StopRequest.installed() as request:
         assert not request.stop_requested
+
+
+def test_the_signal_is_held_again_after_a_program_restores_the_default():
+    signal.signal(signal.SIGUSR1, signal.signal(signal.SIGUSR1, print))
+    wait_until(lambda: signals.get_native_handler(signal.SIGUSR1) != signal.SIG_DFL)
+    signal.raise_signal(signal.SIGUSR1)
+    assert is_stopped()
