@@ -318,7 +318,7 @@ def metrics() -> str:
 def records() -> str:
     """Describe the keys of a step record in metrics.jsonl."""
     lines = ["| key | meaning |", "| --- | --- |"]
-    of_step = {key: documented(StepRecord)[key] for key in ("epoch", "loss", "lr")}
+    of_step = {key: documented(StepRecord)[key] for key in ("epoch", "loss", "lr", "samples")}
     for name, text in {**of_step, **documented(RunTotals)}.items():
         lines.append(f"| `{name}` | {escape(text)} |")
     return "\n".join(lines) + "\n"

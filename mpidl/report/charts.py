@@ -83,9 +83,11 @@ def run_charts(facts: RunFacts) -> Iterator[Chart]:
 
 def _curves(facts: RunFacts, name: str) -> Chart:
     steps = facts.of_kind("step", name)
-    full = [record for record in steps if "samples" not in record]  # a tiny batch makes a spike
+    # A tiny last batch makes a spike. If epochs are short, such batches may be all the records.
+    batch = max((record.get("samples", 0) for record in steps), default=0)
+    full = [record for record in steps if 2 * record.get("samples", batch) >= batch]
     lines = [
-        _line("training batches", full or steps, name, 0),
+        _line("training batches", full if len(full) > 1 else steps, name, 0),
         _line(f"{facts.split} data", facts.of_kind("evaluation", name), name, 1, marked=True),
         _line("callback", facts.of_kind("callback", name), name, 2, marked=True),
     ]

@@ -241,7 +241,7 @@ def default_observers(
         batch = config.train.global_batch
         title = f"{config.model.name}, {context.size} rank(s), global batch {batch}"
         observers += [
-            MetricsObserver(output, config.train.log_every, config.train.global_batch),
+            MetricsObserver(output, config.train.log_every),
             CurvesObserver(output, title),
             ReportObserver(output),
             *([] if quiet else [ProgressObserver()]),

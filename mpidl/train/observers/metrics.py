@@ -38,14 +38,10 @@ class MetricsObserver(Observer):
     Args:
         folder: The output folder of the run.
         log_every: Steps between records.
-        batch: The global batch size. The record of a step with under half of it has the key
-            "samples", and follows that of the step before, which the charts show in its place.
     """
 
-    def __init__(self, folder: Path, log_every: int, batch: int = 0) -> None:
+    def __init__(self, folder: Path, log_every: int) -> None:
         self._folder = folder
-        self._batch = batch
-        self._previous: StepRecord | None = None  # the step before `_last`, if it is not written
         self._every = log_every
         self._log: MetricsLog | None = None
         self._last: StepRecord | None = None  # the latest step, if it is not written yet
@@ -74,7 +70,7 @@ class MetricsObserver(Observer):
         """Write the first step and every `log_every`-th step."""
         if not math.isfinite(record.loss):  # JSON has no NaN; the next record counts the skip
             return
-        self._previous, self._last = self._last, record
+        self._last = record
         if record.step % self._every == 0 or record.step == 1:
             self._write_step()
 
@@ -83,14 +79,9 @@ class MetricsObserver(Observer):
         record, self._last = self._last, None
         if record is None:
             return
-        is_small = 2 * record.samples < self._batch
-        if is_small and self._previous and 2 * self._previous.samples >= self._batch:
-            self._add_step(self._previous, {})
-        self._add_step(record, {"samples": record.samples} if is_small else {})
-
-    def _add_step(self, record: StepRecord, size: Mapping[str, int]) -> None:
         values = {"epoch": record.epoch, "loss": record.loss, **record.updates, **record.metrics}
-        values |= {"lr": record.lr, **size}
+        values["lr"] = record.lr
+        values.setdefault("samples", record.samples)  # a custom step may log that name
         spent = self._spent(record.step, often=True)
         self._add("step", record.step, values | spent | asdict(record.totals))
 

@@ -68,7 +68,7 @@ def test_metrics_are_the_first_step_every_few_and_the_last(tmp_path: Path) -> No
     ]  # fmt: skip
     assert found[0] == {
         "kind": "step", "step": 1, "epoch": 0, "loss": 0.25, "accuracy": 0.5, "lr": 0.1,
-        "seconds": 1.0, "seen": 20, "sent_bytes": 7,
+        "samples": 10, "seconds": 1.0, "seen": 20, "sent_bytes": 7,
     }  # fmt: skip
     assert (found[-1]["accuracy"], found[-1]["samples"], found[-1]["seen"]) == (0.9, 5, 20)
 
