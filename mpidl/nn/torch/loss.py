@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -325,7 +325,7 @@ class TorchLoss(Loss, PythonState):
         if self.form_rule == "former" and not is_new:
             try:
                 # Further calls could advance a global counter of the loss, and so change the run.
-                if self._examine(x, former) or self.depends_on_split:
+                if self._examine(x, former):
                     used = self._orient(x, former)[1].shape
                     trials = try_forms()
                     for trial in (each for each in trials if each.shape == used):
@@ -355,22 +355,33 @@ class TorchLoss(Loss, PythonState):
                     with self._user_code(x, targets), watcher:
                         value, factor, _ = self._reduce(x, targets)
                     is_mean = not (watcher.has_seen or self.differs_in_parts(x, targets))
+                    number = float((value * factor).detach())
+                    ignores_targets = self._compute_with_equal_targets(x, targets) == number
             except ConfigError as error:
                 if failures.concerns_strides(error) and not self._is_contiguous:
                     raise
                 continue
-            number = float((value * factor).detach())
-            findings = watcher.has_seen, is_mean, form is forms[0]
+            findings = watcher.has_seen, is_mean, form is forms[0], ignores_targets
             trials.append(FormTrial(form, form.shape_of(stored), number, *findings))
         self._attributes.restore((), self._stored)
         self.target_form = current
         return trials
 
+    def _compute_with_equal_targets(self, x: Tensor, targets: Tensor) -> float | None:
+        """Return the loss if all samples have the first one's targets; None if it then fails."""
+        equal = targets[:1].expand_as(targets).contiguous()
+        self._attributes.restore((), self._stored)
+        with suppress(ConfigError):
+            with self._user_code(x, equal):
+                value, factor, _ = self._reduce(x, equal)
+            return float((value * factor).detach())
+        return None
+
     def _examine(self, x: Any, targets: Any) -> bool:
         """Measure the loss's count per sample, and test whether micro-batching changes the loss.
 
         Returns:
-            The finding of `BroadcastWatcher`.
+            Whether `BroadcastWatcher` has found a sign of the wrong form of the targets.
         """
         self._nodes = []
         with self._user_code(x, targets):
@@ -382,7 +393,7 @@ class TorchLoss(Loss, PythonState):
         self._unit = count / len(x) if count and count is not SUM else 1.0
         self.depends_on_split = self.differs_in_parts(x, targets)
         self._intercepts = count is not None or self.depends_on_split
-        return bool(watcher.has_seen)
+        return bool(watcher.has_seen or watcher.has_sorted_column)
 
     def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float = 1e-3) -> bool:
         """Return whether splitting this batch into micro-batches changes the loss or its gradient.

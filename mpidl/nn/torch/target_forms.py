@@ -23,9 +23,15 @@ FormRule: TypeAlias = Literal["stored", "former"]
 
 
 class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
-    """Notices an operation that pairs each sample's output with the targets of all samples."""
+    """Notices an operation that pairs each sample's output with the targets of all samples.
+
+    Attributes:
+        has_seen: Whether there was such an operation.
+        has_sorted_column: Whether (n, 1) values were sorted along their last axis, in vain.
+    """
 
     has_seen = False
+    has_sorted_column = False
 
     def __init__(self, samples: int) -> None:
         super().__init__()
@@ -45,6 +51,9 @@ class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
             if short[:1] == (self._samples,) and long == (self._samples, 1, *short[1:]):
                 is_square = getattr(result, "shape", ())[:2] == (self._samples, self._samples)
                 self.has_seen |= is_square or getattr(func, "__name__", "").endswith("_loss")
+        if pair and getattr(func, "__name__", "") in ("sort", "argsort"):
+            axis = (kwargs or {}).get("dim", args[1] if len(args) > 1 else -1)
+            self.has_sorted_column |= pair[0].shape == (self._samples, 1) and axis != 0
         return result
 
 
@@ -56,6 +65,7 @@ class FormTrial(NamedTuple):
         broadcasts: The finding of `BroadcastWatcher`.
         is_mean: Whether the loss is a mean over the samples, and does not broadcast.
         is_given: Whether a DataLoader would give this form.
+        ignores_targets: Whether other targets give the same loss, as (n,) do in `y - y.T`.
     """
 
     form: TargetForm
@@ -64,6 +74,7 @@ class FormTrial(NamedTuple):
     broadcasts: bool
     is_mean: bool
     is_given: bool
+    ignores_targets: bool
 
     def differs_from(self, other: FormTrial) -> bool:
         """Return whether the loss has another value with this form, and does not broadcast."""
@@ -111,6 +122,7 @@ def apply_form(form: TargetForm, targets: Tensor, dtype: torch.dtype) -> Tensor:
 
 def choose_form(trials: Sequence[FormTrial]) -> FormTrial:
     """Return the first form that works, unless a later one repairs it."""
+    trials = [trial for trial in trials if not trial.ignores_targets] or trials
     return next((trial for trial in trials if trial.repairs(trials[0])), trials[0])
 
 
@@ -119,7 +131,9 @@ def describe_chosen_form(chosen: FormTrial, trials: Sequence[FormTrial], given: 
     text = f"the loss gets targets of shape {format_batch_shape(chosen.shape[1:])}"
     if not chosen.is_given:
         text += " as floats" if chosen.form.as_floats else ""
-        problem = "is no mean over samples" if trials[0].is_given else "fails"
+        problem = "fails"
+        if trials[0].is_given:
+            problem = "ignores them" if trials[0].ignores_targets else "is no mean over samples"
         return f"{text}, because it {problem} with the stored {format_batch_shape(given[1:])}"
     text += ", as from a DataLoader"
     others = [trial for trial in trials if trial.differs_from(chosen)]
@@ -130,12 +144,15 @@ def describe_chosen_form(chosen: FormTrial, trials: Sequence[FormTrial], given: 
 
 def doubt_form(used: FormTrial, trials: Iterable[FormTrial], *, is_former: bool) -> str:
     """Return a warning if the loss seems to be written for another form, or else ""."""
-    if used.is_mean:
+    if used.is_mean and not used.ignores_targets:
         return ""
+    is_evident = used.broadcasts or used.ignores_targets
     others = [
         trial
         for trial in trials
-        if trial.differs_from(used) and (used.broadcasts or trial.repairs(used) or trial.is_given)
+        if trial.differs_from(used)
+        and not trial.ignores_targets
+        and (is_evident or trial.repairs(used) or trial.is_given)
     ]
     if not others:
         return ""
@@ -144,10 +161,13 @@ def doubt_form(used: FormTrial, trials: Iterable[FormTrial], *, is_former: bool)
     remedy = f"begin the loss with targets = targets.reshape({sizes})"
     if is_former and (other.is_mean or other.is_given):
         remedy += ', or set defaults = "0.14", and start a new run'
-    effect = "broadcasts them, and so compares each output with the targets of all samples"
+    effect = "computes another value with each"
+    if used.ignores_targets:
+        effect = "does not depend on their values"
+    elif used.broadcasts or other.is_mean:
+        effect = "broadcasts them, and so compares each output with the targets of all samples"
     return (
         f"the loss gets targets of shape {format_batch_shape(used.shape[1:])}, but seems to be "
-        f"written for {format_batch_shape(other.shape[1:])}: it "
-        f"{effect if used.broadcasts or other.is_mean else 'computes another value with each'}\n"
+        f"written for {format_batch_shape(other.shape[1:])}: it {effect}\n"
         f"  what to do: {remedy}"
     )

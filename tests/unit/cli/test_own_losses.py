@@ -281,12 +281,40 @@ def test_fit_trains_an_autoencoder_without_y(tmp_path, is_lazy):
     assert mpidl.Predictor(run.path).spec.task == "custom_loss"
 
 
+PAIRWISE = "F.softplus((o.T - o) * torch.sign(y - y.T)).mean()"
+
+
+def test_a_pairwise_loss_keeps_the_axis_without_which_it_ignores_the_targets(train):
+    assert "seems to be written" not in train("self.a(x)", PAIRWISE, defaults="0.13")
+    result = call_plainly()
+    assert "shape (n, 1)" in train("self.a(x)", PAIRWISE)
+    assert torch.equal(call_plainly(), result)
+    assert np.corrcoef(result[:, 0], LABELS["time"])[0, 1] > 0.9
+
+
+def test_earlier_defaults_try_other_shapes_only_after_a_sign_of_a_wrong_one(train, monkeypatch):
+    cox = "(torch.logcumsumexp(o[y.argsort()], 0) - o[y.argsort()]).mean()"
+    assert "seems to be written for (n,)" in train("self.a(x)", cox, defaults="0.13")
+    monkeypatch.delattr("mpidl.nn.torch.loss.TorchLoss._compute_with_equal_targets")
+    train("self.a(x)", "(o - y).square().mean().sqrt()", defaults="0.13")
+
+
+@pytest.mark.parametrize("task", [{}, {"task": "rollout"}])
+def test_frames_without_a_label_are_a_rollout_also_with_a_custom_loss(command, task):
+    np.savez("u.npz", u=np.random.default_rng(0).normal(size=(20, 4, 4, 3)).astype("f4"))
+    command("shard u.npz --frames 3 --out data")
+    Path("net.py").write_text(NET.format(forward="x + self.conv(x)", loss="F.l1_loss(o, y)"))
+    run = mpidl.fit("data", model="net.py:Net", loss="net.py:loss", epochs=1, **task)
+    assert (run.predictor.spec.task, run.predictor.config.optim.name) == ("rollout", "adamw")
+
+
 def test_the_charts_omit_a_last_batch_of_one_sample(train):
-    train("self.a(x)", BROADCASTING)
+    train("self.a(x)", BROADCASTING, options="--set train.log_every=10")
     records = read_metrics(Path("run/metrics.jsonl"))
-    assert [r["step"] for r in records if r["kind"] == "step" and "samples" in r][:2] == [4, 8]
+    sizes = {r["step"]: r["samples"] for r in records if r["kind"] == "step"}
+    assert sizes == {1: 8, 4: 1, 8: 1, 10: 8, 12: 1, 16: 1, 20: 1, 24: 1}
     chart = next(run_charts(RunFacts(Path("run"), {}, records)))
-    assert list(chart.lines[0].x) == [1, 3, 7, 11, 15, 19, 23]
+    assert list(chart.lines[0].x) == [1, 10]
 
 
 def test_the_reason_of_an_error_survives_a_new_wording_and_the_way_to_another_rank():
