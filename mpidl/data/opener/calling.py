@@ -75,6 +75,7 @@ def opening_files(
         DataError: An input is missing or encrypted, or the function fails for it.
     """
     rank, size = (context.rank, context.size) if context else (0, 1)
+    paths = [opener.locate(path) for path in paths]
     distinct = list(dict.fromkeys(paths))
     with together(context, "checking the files"):
         current_operation().authorize_data(*(filter(Path.exists, distinct) if rank == 0 else ()))

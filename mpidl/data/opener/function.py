@@ -44,6 +44,12 @@ class Opener:
     plan: OpenerPlan
     folder: Path = field(default_factory=Path.cwd)
 
+    def locate(self, path: Path) -> Path:
+        """Return an input's path. One that does not exist may be relative to `folder`."""
+        if self.folder == Path.cwd() or path.exists() or not (self.folder / path).exists():
+            return path
+        return self.folder / path
+
     @contextmanager
     def entering_folder(self, path: Path) -> Iterator[Path]:
         """Yield a path that is valid in `folder`, and then restore the working directory."""

@@ -148,6 +148,13 @@ def test_a_time_that_restarts_in_each_file(shell, name, suffix):
     assert "starts again" not in shell(command)
 
 
+def test_the_hour_of_consecutive_days_is_no_restart(shell):
+    for day in (1, 2, 3):
+        rows = (f"2020-01-0{day} {h:02}:00,{h},{h}.5,{day}.5\n" for h in range(24))
+        Path(f"{day}.csv").write_text("date,hour,wind,load\n" + "".join(rows))
+    assert "starts again" not in shell(f"shard 1.csv 2.csv 3.csv {WINDOWS}")
+
+
 def test_a_prediction_warns_of_joined_runs(shell):
     files = write_series("Time_[s]", "csv")
     shell(f"shard {files} {WINDOWS}")

@@ -18,6 +18,7 @@ MIN_STEPS = 10  # of the average run within one file; a measured duration falls 
 _TIME = re.compile(r"(?i)time|zeit|temps|tiempo|tempo\b|elapsed")
 _WORDS = {*CLOCKS, "steps", "iter", "iteration", "cycle", "sec", "seconds", "minutes", "hours"}
 _WORDS |= {"days", "years", "jd", "mjd", "bjd", "hjd"}
+_CALENDAR_PARTS = {"month", "day", "hour", "minute", "second"}  # start again while a clock goes on
 
 
 def is_time_name(name: str) -> bool:
@@ -41,6 +42,8 @@ def find_restarts(source: Source, steps: Steps) -> Iterator[tuple[str, Indices, 
     if steps.clock is not None and not (is_inside & is_new_file).any():
         return
     for name, values in _read_time_columns(source, steps):
+        if steps.clock is not None and name.lower() in _CALENDAR_PARTS:
+            continue
         changes = np.diff(values[rows].astype(np.float64))
         within = changes[is_inside & ~is_new_file]
         if not (within > 0).any():

@@ -43,6 +43,12 @@ def test_the_working_directory_is_restored(shell, tmp_path, body, head):
     np.testing.assert_array_equal(np.sort(read_all("data")["y"]), np.arange(40) + 0.5)
 
 
+def test_inputs_may_be_relative_to_the_folder_that_the_file_enters(shell):
+    command = prepare("return {'x': np.loadtxt(path), 'y': np.loadtxt(path)}", "os.chdir('b')")
+    shell(command.replace(" a b ", " cells.txt "))
+    np.testing.assert_array_equal(np.sort(read_all("data")["y"]), np.arange(20) + 20.5)
+
+
 def test_a_slow_function_is_reported(shell, monkeypatch):
     monkeypatch.setenv("MPIDL_WATCHDOG", "0.05")
     warnings = queue.SimpleQueue()
