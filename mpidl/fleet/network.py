@@ -53,7 +53,9 @@ def _check_clip_norm(clip_norm: float) -> None:
 def _warn_if_scalings_differ(normalization: Normalization | None, context: Context) -> None:
     if context.size == 1:
         return
-    text = describe_differences(checksum_normalization(normalization), context)
+    checksums = checksum_normalization(normalization)
+    first = context.bcast_object(checksums, dict[str, int])
+    text = describe_differences(checksums or first, context)  # only rank 0 needs to pass it
     if text and context.is_root:
         logger.warning(
             f"the ranks train one model with different scalings, and only rank 0's is saved: {text}"

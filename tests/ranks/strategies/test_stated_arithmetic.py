@@ -110,6 +110,10 @@ def test_the_same_model_includes_its_scaling(part, logged, context, tmp_path):
     sgd = optim.SGD(model.parameters, model.ops)
     fleet.distributed_optimizer(sgd, model, normalization=scaling).close()
     assert sum("different scalings" in text for text in logged()) == (part in ("input", "target"))
+    saved = scaling if context.is_root else None
+    sgd = optim.SGD(model.parameters, model.ops)
+    fleet.distributed_optimizer(sgd, model, normalization=saved).close()
+    assert sum("different scalings" in text for text in logged()) == (part in ("input", "target"))
     loaded = mpidl.load_model(mpidl.save_model(tmp_path / f"{context.rank}.h5", model, scaling))
     if part == "nothing":
         np.testing.assert_array_equal(loaded.predict(np.eye(3), comm=context), loaded(np.eye(3)))
