@@ -14,7 +14,7 @@ warned='' ranks=''
 trap 'warned=1; kill -USR1 $ranks 2>/dev/null' USR1
 
 stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its time is over
-    local status=1
+    local status=75 # if the signal has arrived between two stages
     if [ -z "$warned" ]; then
         mpirun --bind-to none "$@" &
         ranks=$!
@@ -24,6 +24,7 @@ stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its ti
         for _ in $(seq 100); do kill -0 $ranks 2>/dev/null || break; sleep 1; done
         if kill $ranks 2>/dev/null; then
             echo "ending the ranks that still run 100 s after the signal"
+            status=1
         else
             wait $ranks
             status=$?
