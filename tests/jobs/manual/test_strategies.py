@@ -162,7 +162,8 @@ def test_the_chapter(terminal, data, loop, train, compare):
     shutil.copytree(ROOT / "examples/digits", terminal.folder, dirs_exist_ok=True)
     terminal.run(data)
     terminal.save("train.py", loop)
-    assert "mpidl:" not in terminal.run(train).partition("epoch 20")[0]
+    before = terminal.run(train).partition("epoch 20")[0]
+    assert before.count("mpidl:") == 1 and "note: parameter_server: each gradient" in before
     assert "mpidl:" not in terminal.run("mpirun -n 2 python train.py gossip")
     terminal.run("mpidl evaluate runs/gossip --data data/digits/test")
     terminal.run(compare)
