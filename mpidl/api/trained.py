@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -14,6 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.api.inputs.arrays import FEATURES, Features, fetch_values, is_frame, read_features
 from mpidl.api.inputs.datasets import open_object
+from mpidl.api.inputs.given import is_names
 from mpidl.api.inputs.labeled import (
     AS_DICT,
     LabeledSamples,
@@ -23,6 +25,7 @@ from mpidl.api.inputs.labeled import (
 from mpidl.api.inputs.labels import LABEL, read_labels
 from mpidl.api.inputs.named import (
     GivenFile,
+    as_dataset,
     as_file,
     as_labeled_file,
     coding_of,
@@ -31,6 +34,7 @@ from mpidl.api.inputs.named import (
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
+from mpidl.data.opener.file import find_results
 from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
@@ -100,7 +104,11 @@ class Trained:
         with self._opening(Pair(x, None), scored=False) as samples:
             grids = OutputGrids(self.predictor.task, samples.grids)
             pieces = [grids.restore(passed.predictions) for passed in self._pass(samples)]
-        return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
+        columns = {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
+        if samples.grids and (dataset := as_dataset(x, self.spec)) is not None:
+            dims = tuple(map(str, dataset[self.spec.features[0].name].dims))
+            columns = {name: _follow_axes(name, columns[name], grids, dims) for name in columns}
+        return columns
 
     def gradient(self, x: Any, dy: ArrayLike) -> Any:
         """Implement `Run.gradient`."""
@@ -218,11 +226,23 @@ class Trained:
                     watch.add(arrays)
                 yield Passed(self.predictor, arrays, first=low)
 
-    def _open_new(self, file: GivenFile, *, scored: bool) -> AbstractContextManager[NewInput]:
+    @contextmanager
+    def _open_new(self, file: GivenFile, *, scored: bool) -> Iterator[NewInput]:
         paths, opener = [file.path], self._opener
-        return open_new(
-            self.predictor, paths, self._context, file.options, scored=scored, function=opener
-        )
+        enter = partial(open_new, self.predictor, paths, self._context, scored=scored)
+        with ExitStack() as resources:
+            try:
+                opened = resources.enter_context(enter(file.options, function=opener))
+            except MpidlError as error:
+                # Up to 0.13.0, a list beside a path was ignored.
+                if find_results(file.path) or not is_names(file.options.get("label")):
+                    raise
+                try:
+                    opened = resources.enter_context(enter(function=opener))
+                except MpidlError:
+                    raise error from None
+                logger.warning(f"y is ignored: it does not name the label columns of {file.path}")
+            yield opened
 
     @contextmanager
     def _opening(self, pair: Pair, *, scored: bool) -> Iterator[SampleSource]:
@@ -328,7 +348,7 @@ class Trained:
             return replace(features, arrays={spec.features[0].name: features.arrays[FEATURES]})
         if isinstance(x, Mapping):
             is_sole = len(x) == len(spec.features) == 1
-            x = {spec.features[0].name if is_sole else name: fetch_values(x[name]) for name in x}
+            x = {spec.features[0].name if is_sole else str(key): fetch_values(x[key]) for key in x}
         try:
             arrays = read_arrays(spec, fetch_values(x), spec.features, is_lenient=True)
         except ShapeError as error:
@@ -381,6 +401,23 @@ def _is_empty(x: object) -> bool:
     if isinstance(shape := getattr(x, "shape", None), tuple):
         return shape[:1] == (0,)
     return isinstance(x, Sized) and not isinstance(x, str) and not len(x)
+
+
+def _follow_axes(
+    name: str, output: NDArray[Any], grids: OutputGrids, dims: tuple[str, ...]
+) -> NDArray[Any]:
+    """Return an output with the order of axes of a DataArray, which callers compare it with."""
+    names = grids.describe(name, output.shape[1:]).names
+    shared = [axis for axis in names if axis in dims]
+    ordered = sorted(shared, key=dims.index)
+    if ordered == shared:
+        return output
+    logger.warning(
+        f"x has the axes {', '.join(ordered)} instead of {', '.join(shared)}. It is transposed "
+        "for the model, and the predictions have the axes of x"
+    )
+    sources = [1 + names.index(axis) for axis in ordered]
+    return np.moveaxis(output, sources, [1 + names.index(axis) for axis in shared])
 
 
 def _is_raw_file(x: object) -> bool:

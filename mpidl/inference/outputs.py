@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns
+from mpidl.modeling.by_name import DecodedArrays
 from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.nn import Loss, Model
 from mpidl.nn.layers.skip_path import SkipPath
@@ -67,7 +68,7 @@ class Passed:
                 continue
             with preserving_key(runtime):
                 runtime.key = 0, EVALUATION, self._first + low
-                yield rows, arrays
+                yield rows, DecodedArrays(arrays)
 
     @cached_property
     def outputs(self) -> NDArray[np.float32]:

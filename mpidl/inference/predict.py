@@ -32,9 +32,8 @@ from mpidl.inference.custom.arrays import StepArrays
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.loaded import LoadedModel, Replicated
 from mpidl.inference.source import ModelOptions
-from mpidl.log import logger
 from mpidl.modeling.build import build_loss
-from mpidl.modeling.by_name import as_samples, count_field_samples, read_arrays
+from mpidl.modeling.by_name import as_samples, count_field_samples, read_arrays, warn_once
 from mpidl.modeling.datasets import open_collate
 from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.modeling.inputs import Inputs
@@ -233,9 +232,10 @@ class Predictor:
             if shape == field.shape and field.missing and not are_all_finite(read[field.name]):
                 read[field.name] = field.impute(read[field.name])
             elif shape != field.shape and sorted(shape) == sorted(field.shape):
-                logger.warning(
+                warn_once(
+                    self.spec,
                     f"{field.name!r} is reshaped from {shape} to {field.shape}\n"
-                    "  what to do: transpose its axes to that shape"
+                    "  what to do: transpose its axes to that shape",
                 )
         return {**arrays, **read} if isinstance(arrays, dict) else read
 

@@ -34,6 +34,10 @@ NamedValues = Mapping[str, ArrayLike]
 MAX_LISTED = 50  # names in an error
 
 
+class DecodedArrays(dict[str, np.ndarray]):
+    """Arrays from a dataset or a file, whose reader has already found the missing values."""
+
+
 def as_samples(value: object, name: str) -> np.ndarray:
     """Return a host or device array. Masked values become NaN."""
     if type(value) is np.ndarray or is_device(value):
@@ -60,6 +64,7 @@ def read_arrays(
     Raises:
         DataError: A field is missing, or does not hold real numbers.
     """
+    all_codes = {} if isinstance(batch, DecodedArrays) else spec._missing_codes
     if type(batch) is not np.ndarray:
         warn_of_other_labels(spec, batch, fields)
     if has_named_columns(spec, fields, batch):
@@ -77,7 +82,7 @@ def read_arrays(
             what = f"the table must have exactly the columns {', '.join(field.columns)}"
             if not is_lenient:
                 raise DataError(what, column=field.name, remedy="select them in this order")
-            _warn_once(spec, f"{what}, but its columns are taken by position")
+            warn_once(spec, f"{what}, but its columns are taken by position")
         array = as_samples(value, field.name)
         if array.dtype.kind == "c":
             array = split_complex(array, field)
@@ -91,14 +96,14 @@ def read_arrays(
             array = array.reshape(len(array), *field.shape)
         elif is_lenient and has_channels_first(array.shape[1:], field.shape):
             array = array.transpose(0, 2, 3, 1)
-        if (codes := spec._missing_codes.get(field.name)) is not None:
-            array = _replace_codes(array, codes)
+        if (codes := all_codes.get(field.name)) is not None:
+            array = replace_codes(array, codes)
         arrays[field.name] = array
     return arrays
 
 
-def _replace_codes(array: np.ndarray, codes: np.ndarray) -> np.ndarray:
-    """Replace the numbers of --missing-value by NaN."""
+def replace_codes(array: np.ndarray, codes: np.ndarray) -> np.ndarray:
+    """Replace the numbers of --missing-value by NaN. Without any, return `array` itself."""
     if codes.shape[1] > 1 and array.shape[-1] != codes.shape[1]:
         return array
     xp = array_module(array)
@@ -153,10 +158,10 @@ def warn_of_other_labels(spec: InputSpec, batch: object, fields: Sequence[FieldS
     units = {name: str(array.attrs.get("units", "")) for name, array in given.items()}
     known = {field.name: field.units or "" for field in fields} | list_units(spec.plan)
     for text in describe_other_units(units, known, "x", TRAINING_DATA, "the input"):
-        _warn_once(spec, text)
+        warn_once(spec, text)
     if difference := describe_other_axes(spec, given):
         remedy = "give it the order of the training data"
-        _warn_once(spec, f"x is read by position, but {difference}\n  what to do: {remedy}")
+        warn_once(spec, f"x is read by position, but {difference}\n  what to do: {remedy}")
 
 
 def describe_other_axes(spec: InputSpec, batch: object) -> str:
@@ -175,7 +180,8 @@ def _select_labeled(batch: object, fields: Sequence[FieldSpec]) -> dict[str, Dat
     return {name: value for name, value in values.items() if isinstance(value, labeled)}
 
 
-def _warn_once(spec: InputSpec, text: str) -> None:
+def warn_once(spec: InputSpec, text: str) -> None:
+    """Log a warning about a model's input, which a solver's loop must not repeat."""
     if text not in spec._given_warnings:
         spec._given_warnings.add(text)
         logger.warning(text)

@@ -17,7 +17,7 @@ from mpidl.api.inputs.samples import Pair, SampleOptions, read_samples
 from mpidl.comm.context import Context
 from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.schema.column_units import is_same_unit
-from mpidl.data.schema.field import Field, Statistics
+from mpidl.data.schema.field import Field, Statistics, is_cut
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -29,8 +29,10 @@ from mpidl.inference.inputs.entrance import (
     warn_of_skipped_function,
 )
 from mpidl.log import logger, route_messages
-from mpidl.modeling.by_name import describe_other_axes, warn_of_other_labels
+from mpidl.modeling.by_name import describe_other_axes, replace_codes, warn_of_other_labels
 from mpidl.task import FieldSpec, InputSpec
+
+SCANNED_VALUES = 1 << 22  # at a time, in the search for codes
 
 
 class TuningReader:
@@ -38,7 +40,7 @@ class TuningReader:
 
     Args:
         is_newest: Whether the defaults read all files like the training data. Earlier ones do so
-            only if a file cannot be read on its own, or may hold the codes of --missing-value.
+            only if a file cannot be read on its own, or holds the codes of --missing-value.
     """
 
     def __init__(self, spec: InputSpec, is_newest: bool, resources: ExitStack) -> None:
@@ -63,9 +65,8 @@ class TuningReader:
     ) -> tuple[Source, Coding]:
         spec = self._spec
         # Codes and other axes prove that reading the input on its own would be wrong.
-        has_codes = bool(spec._missing_codes) and not spec.opener
         has_other_axes = wish.uses_axes and bool(describe_other_axes(spec, pair.x))
-        is_first = self._is_newest or has_codes or has_other_axes
+        is_first = self._is_newest or has_other_axes
         if is_first and not wish.reading:
             with suppress(DataError):
                 if result := self._read_as_trained(pair):
@@ -83,9 +84,29 @@ class TuningReader:
             if not wish.reading and (result := self._read_as_trained(pair)):
                 return result
             raise
+        if not (is_first or wish.reading or spec.opener) and self._has_codes(source):
+            with suppress(DataError):
+                return self._read_as_trained(pair) or (source, coding)
         if spec.opener and isinstance(pair.x, str | Path) and not self._is_newest:
             warn_of_skipped_function(spec.opener, Path(pair.x))
         return source, coding
+
+    def _has_codes(self, source: Source) -> bool:
+        """Return whether an input has a number that the earlier run's --missing-value names."""
+        codes = {
+            name: self._spec._missing_codes[known.name]
+            for name, field in source.fields.items()
+            if (known := self._find(name, field)) and known.name in self._spec._missing_codes
+        }
+        if not codes:
+            return False
+        rows = max(1, SCANNED_VALUES // sum(math.prod(f.shape) for f in source.fields.values()))
+        for start in range(0, source.samples, rows):
+            arrays = source.read(start, min(start + rows, source.samples))
+            for name, numbers in codes.items():
+                if replace_codes(arrays[name], numbers) is not arrays[name]:
+                    return True
+        return False
 
     def _read_directly(
         self, pair: Pair, wish: SampleOptions, context: Context, *, uses_names: bool
@@ -116,10 +137,10 @@ class TuningReader:
 
     def amend(self, manifest: Manifest) -> Manifest:
         """Return a manifest with the earlier normalization, columns and way to read new files."""
-        fields = {
-            name: _described_as(field, known) if (known := self._find(name, field)) else field
-            for name, field in manifest.fields.items()
-        }
+        fields = dict(manifest.fields)
+        for name, field in manifest.fields.items():
+            if known := self._find(name, field):
+                fields[name] = _described_as(field, known, names_columns=self._is_newest)
         plan = manifest.plan
         if self._spec.plan and self._keeps_plan:
             plan = structs.replace(plan or self._spec.plan, opener=self._spec.opener)
@@ -142,10 +163,11 @@ def _require_shape(field: Field, spec: FieldSpec, *, agreed: bool = False) -> No
         )
 
 
-def _described_as(field: Field, spec: FieldSpec) -> Field:
+def _described_as(field: Field, spec: FieldSpec, *, names_columns: bool) -> Field:
     """Return `field` with the columns, the mean and the standard deviation of the earlier model."""
     _require_shape(field, spec, agreed=True)
-    if spec.columns and not field.columns:  # without them, windows would count as gray images
+    # Without their columns, windows would count as gray images.
+    if spec.columns and not field.columns and (names_columns or is_cut(spec)):
         field = structs.replace(field, columns=spec.columns, reference=spec.reference)
     if not is_same_unit(field.units or "", spec.units or ""):
         field = structs.replace(

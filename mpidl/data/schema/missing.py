@@ -178,6 +178,9 @@ def fill_masked(value: object) -> object:
     return filled
 
 
+_MASKING_ATTRIBUTES = "_FillValue", "missing_value", "valid_range", "valid_min", "valid_max"
+
+
 def _compute_lazy(value: object) -> object:
     """Return the values of a dask array or a netCDF4 variable, with their mask."""
     kind = type(value).__module__.partition(".")[0]
@@ -185,7 +188,12 @@ def _compute_lazy(value: object) -> object:
         return compute()
     if kind == "xarray" and getattr(value, "chunks", None) and hasattr(value, "dims"):
         return _compute_lazy(getattr(value, "data", value))
-    return np.asanyarray(value) if kind == "netCDF4" else value
+    if kind != "netCDF4":
+        return value
+    # netCDF4 also masks a default fill value, which for bytes is a value such as a white pixel.
+    array = np.asanyarray(value)
+    is_declared = any(hasattr(value, name) for name in _MASKING_ATTRIBUTES)
+    return array if is_declared or array.itemsize > 1 else np.asarray(array)
 
 
 def _may_hide_masks(items: Sequence[object]) -> bool:

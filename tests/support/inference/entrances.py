@@ -122,7 +122,12 @@ def step_input():
 def run_predict(run, x):
     run = mpidl.load(run) if isinstance(run, str) else run
     has_classes = not run.predictor.is_custom and run.classes is not None
-    return values_of(run.predict_proba(x) if has_classes else run.predict(x))
+    outputs = run.predict_proba(x) if has_classes else run.predict(x)
+    axes = getattr(x.get("t") if isinstance(x, dict) else x, "dims", None)
+    is_transposed = isinstance(axes, tuple) and axes.index("lon") < axes.index("lat")
+    if is_transposed and not run.predictor.is_custom:  # the outputs have the axes of a DataArray
+        outputs = outputs.swapaxes(1, 2)
+    return values_of(outputs)
 
 
 def predictor(run, x):

@@ -44,6 +44,16 @@ def test_a_lazy_array_keeps_its_mask():
     np.testing.assert_array_equal(convert_array([Lazy()], "x"), [FILLED])
 
 
+@pytest.mark.parametrize(
+    ("dtype", "attributes", "is_masked"),
+    [("u1", {}, False), ("u1", {"_FillValue": 0}, True), ("i2", {}, True)],
+)
+def test_netcdf_has_no_default_fill_value_for_bytes(dtype, attributes, is_masked):
+    members = {"__module__": "netCDF4._netCDF4", "__array__": lambda *_, **__: MASKED.astype(dtype)}
+    variable = type("Variable", (), members | attributes)()
+    np.testing.assert_array_equal(fill_masked(variable), FILLED if is_masked else MASKED.data)
+
+
 def test_a_cell_keeps_its_mask():
     pandas = pytest.importorskip("pandas")
     table = convert_frame(pandas.DataFrame({"x": list(MASKED)}))
@@ -96,3 +106,66 @@ def test_fine_tuning_applies_the_function_unless_the_file_may_be_converted(
     with Reader(tuned.predictor.config.data.train) as reader:
         assert (reader.read([(0, 8)])["features"][:, 0] < 0).all() == applies
     assert bool(tuned.predictor.spec.opener) == applies
+
+
+QUIET = {"epochs": 1, "seed": 0, "verbose": False}
+
+
+def test_a_code_is_a_value_in_a_dataset_that_does_not_declare_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run = train("--missing mean --missing-value b=0")
+    losses = []
+    for name, b in (("zero", 0.0), ("tiny", 1e-9)):
+        Path(f"{name}.csv").write_text(f"a,b,y\n0.5,{b},0.5\n1.5,2.5,4.5\n")
+        assert main(f"shard {name}.csv --label y --out {name}".split()) == 0
+        losses.append(run.evaluate(name)["loss"])
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+    assert run.evaluate("zero.csv")["loss"] != pytest.approx(losses[0], rel=1e-5)
+
+
+@pytest.mark.parametrize("has_code", [False, True])
+def test_earlier_defaults_fine_tune_like_the_training_only_on_codes(
+    has_code, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    run = train("--missing mean --missing-value b=-99", "0.13")
+    last = -99 if has_code else 7
+    Path("new.csv").write_text(f"a,b,y\n0.5,1.5,0.5\n1.5,2.5,4.5\n2.5,{last},1.5\n")
+    tuned = run.fit("new.csv", "y", test=None, batch_size=2, **QUIET)
+    with Reader(tuned.predictor.config.data.train) as reader:
+        assert not (reader.read([(0, 3)])["features"] == -99).any()
+        assert bool(reader.manifest.plan.column("b").missing) == has_code
+
+
+@pytest.mark.parametrize("defaults", ["0.13", "0.14"])
+def test_fine_tuning_on_an_array_keeps_the_columns_only_with_new_defaults(
+    defaults, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    x = np.random.default_rng(1).normal(size=(20, 2))
+    (field,) = train("", defaults).fit(x, x.sum(1), **QUIET).predictor.spec.features
+    assert tuple(field.columns or ()) == (("a", "b") if defaults == "0.14" else ())
+
+
+def test_the_keys_of_a_dict_need_not_be_strings(tmp_path):
+    a, b = np.random.default_rng(0).normal(size=(2, 20, 2))
+    run = mpidl.fit({440: a, 870: b}, a[:, 0], output=tmp_path / "run", **QUIET)
+    expected = run.predict({"440": a, "870": b})
+    np.testing.assert_array_equal(run.predict({870: b, 440: a}), expected)
+
+
+def test_a_list_that_names_no_columns_of_a_file_is_ignored(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    run = train("")
+    assert run.evaluate("raw.csv", ["cat", "dog"]) == run.evaluate("raw.csv")
+    assert "y is ignored" in capsys.readouterr().err
+
+
+def test_predictions_have_the_axes_of_a_data_array(tmp_path):
+    xarray = pytest.importorskip("xarray")
+    u = xarray.DataArray(np.random.default_rng(0).normal(size=(12, 4, 6)), dims=("n", "lat", "lon"))
+    model = {"name": "fno", "width": 4, "modes": 2}
+    options = {"model": model, "defaults": "0.13", "output": tmp_path / "run", **QUIET}
+    run = mpidl.fit(xarray.Dataset({"u": u, "v": 2 * u}), "v", **options)
+    transposed = run.predict(u.transpose("n", "lon", "lat"))
+    np.testing.assert_array_equal(transposed, run.predict(u).swapaxes(1, 2))
