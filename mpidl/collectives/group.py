@@ -505,6 +505,8 @@ def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
         known: Group = latest[1]
         return known
     if isinstance(comm, Group):
+        if comm.is_freed:
+            comm._refuse_freed()
         return comm
     given = comm
     comm = get_communicator(given)
