@@ -33,7 +33,7 @@ from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.loaded import LoadedModel, Replicated
 from mpidl.inference.source import ModelOptions
 from mpidl.modeling.build import build_loss
-from mpidl.modeling.by_name import as_samples, count_field_samples, read_arrays, warn_once
+from mpidl.modeling.by_name import as_samples, count_field_samples, read_arrays, warn_of_input
 from mpidl.modeling.datasets import open_collate
 from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.modeling.inputs import Inputs
@@ -232,7 +232,7 @@ class Predictor:
             if shape == field.shape and field.missing and not are_all_finite(read[field.name]):
                 read[field.name] = field.impute(read[field.name])
             elif shape != field.shape and sorted(shape) == sorted(field.shape):
-                warn_once(
+                warn_of_input(
                     self.spec,
                     f"{field.name!r} is reshaped from {shape} to {field.shape}\n"
                     "  what to do: transpose its axes to that shape",

@@ -82,7 +82,7 @@ def read_arrays(
             what = f"the table must have exactly the columns {', '.join(field.columns)}"
             if not is_lenient:
                 raise DataError(what, column=field.name, remedy="select them in this order")
-            warn_once(spec, f"{what}, but its columns are taken by position")
+            warn_of_input(spec, f"{what}, but its columns are taken by position")
         array = as_samples(value, field.name)
         if array.dtype.kind == "c":
             array = split_complex(array, field)
@@ -158,10 +158,10 @@ def warn_of_other_labels(spec: InputSpec, batch: object, fields: Sequence[FieldS
     units = {name: str(array.attrs.get("units", "")) for name, array in given.items()}
     known = {field.name: field.units or "" for field in fields} | list_units(spec.plan)
     for text in describe_other_units(units, known, "x", TRAINING_DATA, "the input"):
-        warn_once(spec, text)
+        warn_of_input(spec, text)
     if difference := describe_other_axes(spec, given):
         remedy = "give it the order of the training data"
-        warn_once(spec, f"x is read by position, but {difference}\n  what to do: {remedy}")
+        warn_of_input(spec, f"x is read by position, but {difference}\n  what to do: {remedy}")
 
 
 def describe_other_axes(spec: InputSpec, batch: object) -> str:
@@ -180,7 +180,7 @@ def _select_labeled(batch: object, fields: Sequence[FieldSpec]) -> dict[str, Dat
     return {name: value for name, value in values.items() if isinstance(value, labeled)}
 
 
-def warn_once(spec: InputSpec, text: str) -> None:
+def warn_of_input(spec: InputSpec, text: str) -> None:
     """Log a warning about a model's input, which a solver's loop must not repeat."""
     if text not in spec._given_warnings:
         spec._given_warnings.add(text)
