@@ -164,6 +164,7 @@ def test_the_chapter(terminal, data, loop, train, compare):
     terminal.save("train.py", loop)
     before = terminal.run(train).partition("epoch 20")[0]
     assert before.count("mpidl:") == 1 and "note: parameter_server: each gradient" in before
-    assert "mpidl:" not in terminal.run("mpirun -n 2 python train.py gossip")
+    output = terminal.run("mpirun -n 2 python train.py gossip")
+    assert output.count("mpidl:") == 1 and "note: gossip: in local steps" in output
     terminal.run("mpidl evaluate runs/gossip --data data/digits/test")
     terminal.run(compare)
