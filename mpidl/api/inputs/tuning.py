@@ -19,6 +19,7 @@ from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.schema.column_units import is_same_unit
 from mpidl.data.schema.field import Field, Statistics, is_cut
 from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.inference.custom.as_trained import compare_units
@@ -101,8 +102,8 @@ class TuningReader:
         if not codes:
             return False
         rows = max(1, SCANNED_VALUES // sum(math.prod(f.shape) for f in source.fields.values()))
-        for start in range(0, source.samples, rows):
-            arrays = source.read(start, min(start + rows, source.samples))
+        for start, stop in split_ranges([(0, source.samples)], rows):
+            arrays = source.read(start, stop)
             for name, numbers in codes.items():
                 if replace_codes(arrays[name], numbers) is not arrays[name]:
                     return True

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.axes import is_plane
 from mpidl.data.schema.field import Field, Gaps, Statistics
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.packing import Fill, Marks, find_fill
+from mpidl.data.schema.packing import MASKING_ATTRIBUTES, Fill, Marks, find_fill
 from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option
@@ -178,9 +178,6 @@ def fill_masked(value: object) -> object:
     return filled
 
 
-_MASKING_ATTRIBUTES = "_FillValue", "missing_value", "valid_range", "valid_min", "valid_max"
-
-
 def _compute_lazy(value: object) -> object:
     """Return the values of a dask array or a netCDF4 variable, with their mask."""
     kind = type(value).__module__.partition(".")[0]
@@ -192,7 +189,7 @@ def _compute_lazy(value: object) -> object:
         return value
     # netCDF4 also masks a default fill value, which for bytes is a value such as a white pixel.
     array = np.asanyarray(value)
-    is_declared = any(hasattr(value, name) for name in _MASKING_ATTRIBUTES)
+    is_declared = any(hasattr(value, name) for name in MASKING_ATTRIBUTES)
     return array if is_declared or array.itemsize > 1 else np.asarray(array)
 
 

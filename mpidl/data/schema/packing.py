@@ -27,16 +27,8 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.errors import ConfigError
 
-ATTRIBUTES = (
-    "_FillValue",
-    "missing_value",
-    "valid_min",
-    "valid_max",
-    "valid_range",
-    "scale_factor",
-    "add_offset",
-    "_Unsigned",
-)
+MASKING_ATTRIBUTES = ("_FillValue", "missing_value", "valid_min", "valid_max", "valid_range")
+ATTRIBUTES = (*MASKING_ATTRIBUTES, "scale_factor", "add_offset", "_Unsigned")
 # NetCDF's default fill values, which unwritten cells contain; byte types have none
 UNWRITTEN: dict[str, float | int] = {
     "i2": -32767,

@@ -18,7 +18,7 @@ MIN_STEPS = 10  # of the average run within one file; a measured duration falls 
 _TIME = re.compile(r"(?i)time|zeit|temps|tiempo|tempo\b|elapsed")
 _WORDS = {*CLOCKS, "steps", "iter", "iteration", "cycle", "sec", "seconds", "minutes", "hours"}
 _WORDS |= {"days", "years", "jd", "mjd", "bjd", "hjd"}
-_CALENDAR_PARTS = {"month", "day", "hour", "minute", "second"}  # start again while a clock goes on
+_CALENDAR_PARTS = {"month", "day", "hour", "minute", "second"}  # these wrap around within a run
 
 
 def is_time_name(name: str) -> bool:
