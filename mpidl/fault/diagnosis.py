@@ -103,7 +103,7 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
     newest = max(flight.seen for flight in flights)
     late = _allow_lateness(flights)
     if frozen := _frozen(flights, newest, late):
-        return _blame("frozen", frozen, flights)
+        return _blame("frozen", frozen, flights, newest)
     if behind := _missing_from_collective(flights, newest, late):
         return _blame("awaited" if runs else "hung", behind, flights)
     if runs:
@@ -254,6 +254,10 @@ def _blame(
     what: str, blamed: Sequence[Flight], flights: Sequence[Flight], then: float = math.inf
 ) -> Verdict:
     """Return a verdict that names the ranks `blamed` as the cause of a failure at time `then`."""
+    if what == "frozen":
+        # A launcher continues a stopped rank before ending it. As the ranks' clocks differ, what
+        # the rank does then can appear to precede `then`.
+        then -= LATE / 2
     last = min((flight.phase_at(then) for flight in blamed), key=lambda event: event.time)
     did = {
         "killed": "ended without a message (killed, out of memory, or its node was lost)",

@@ -82,6 +82,28 @@ def test_the_watchdog_knows_who_is_missing(alive: float, what: str) -> None:
     assert (found.what, found.ranks, found.phase) == (what, (2,), "evaluate")
 
 
+@pytest.mark.parametrize("skew", [-0.5, -0.03, 0.0, 0.5])
+@pytest.mark.parametrize("has_heartbeat", [False, True])
+@pytest.mark.parametrize(
+    "end",
+    [
+        {"end": "watchdog", "ended": NOW, "causes": (2,), "reason": "..."},
+        {"end": "watchdog", "ended": NOW, "reason": "the other ranks cannot be asked"},
+        {"signals": TERM},
+    ],
+    ids=["named", "not named", "time limit"],
+)
+def test_a_stopped_rank_is_reported_where_it_stopped(end, has_heartbeat, skew):
+    """The launcher continues the rank before ending it, and the ranks' clocks differ."""
+    resumed = NOW + 0.02 + skew
+    events = Event(NOW - 10, 9, "backward"), Event(resumed, 9, "reduce")
+    stopped = rank(2, events=events, alive=NOW - 10, signals=TERM)
+    if has_heartbeat:
+        stopped = replace(stopped, alive=resumed, frozen=(NOW - 10, resumed))
+    found = verdict([waiting(0, **end), stopped])
+    assert (found.what, found.ranks, found.phase) == ("frozen", (2,), "backward")
+
+
 def test_ranks_that_wait_for_each_other_have_no_network() -> None:
     reporter = waiting(0, end="watchdog", ended=NOW, causes=(1,), reason="...")
     found = verdict([reporter, waiting(1)])
