@@ -1,5 +1,6 @@
 """A rank that runs out of GPU memory ends the job with one error, and no rank hangs."""
 
+import gc
 from contextlib import contextmanager
 
 import pytest
@@ -31,6 +32,7 @@ SMALL_GPU = 1 << 18  # holds less than a rank's half of the module `Wide`
 def failing_on_last_rank(context, remedy, free=1 << 40):
     """Limit the last rank's free memory, and expect the same error on all ranks."""
     if context.rank == context.size - 1:
+        gc.collect()  # the tensors of earlier tests would free their memory within the block
         mock_torch.lib.emu_limit(mock_torch.figures()["used"] + free)
     try:
         with raises(MpidlError, match="GPU memory") as caught:
