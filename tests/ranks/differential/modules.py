@@ -400,7 +400,7 @@ class Net(nn.Module):
 INTERFACES = ("ids from 1", "packed", "last step", "scalar", "years")
 CONTAINERS = {  # with the value of task.prediction
     "tuple": (lambda mean, variance: (variance, mean), 1),
-    "dict": (lambda mean, variance: {"mean": mean, "variance": variance[:, 0]}, None),
+    "dict": (lambda mean, variance: {"mean": mean, "variance": variance[:, 0]}, "mean"),
     "columns": (lambda mean, variance: torch.cat([variance, mean], 1), 1),
 }
 
