@@ -12,9 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.packing import ATTRIBUTES, Packing
+from mpidl.data.schema.packing import ATTRIBUTES, RANGE_ATTRIBUTES, Packing
 
-RANGES = ("valid_range", "valid_min", "valid_max")
 _SCALING = ("scale_factor", "add_offset")
 
 
@@ -38,7 +37,7 @@ def doubt_attributes(
         value = attributes[key]
         subject = f"the attribute {key} of {name!r}"
         deletion = f"del dataset[{name!r}].attrs[{key!r}]"
-        if key in RANGES:
+        if key in RANGE_ATTRIBUTES:
             remedy = f"mask the invalid values with where, and then {deletion}"
             if has_packed_range(values, value):
                 yield _warn(f"{subject} is ignored, because it may be in packed units", remedy)

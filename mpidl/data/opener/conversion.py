@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.opener.attributes import RANGES, doubt_attributes, has_packed_range
+from mpidl.data.opener.attributes import doubt_attributes, has_packed_range
 from mpidl.data.opener.file import ResultKind
 from mpidl.data.schema.missing import fill_masked
+from mpidl.data.schema.packing import RANGE_ATTRIBUTES
 from mpidl.data.sources.layout.dates import EPOCH
 from mpidl.data.sources.variables import CONVERTED, STACKED
 from mpidl.extras import load_extra
@@ -163,7 +164,7 @@ def _convert_variable(variable: Variable, name: str, warn: Callable[[str], None]
         values = convert_array(values, name)
         for text in doubt_attributes(name, values, attributes, variable.encoding):
             warn(text)
-        for key in RANGES:
+        for key in RANGE_ATTRIBUTES:
             if has_packed_range(values, attributes.get(key)):
                 del attributes[key]
     return xarray.Variable(dims, convert_array(values, name), _convert_attributes(attributes))

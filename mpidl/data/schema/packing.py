@@ -27,7 +27,8 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.errors import ConfigError
 
-MASKING_ATTRIBUTES = ("_FillValue", "missing_value", "valid_min", "valid_max", "valid_range")
+RANGE_ATTRIBUTES = ("valid_min", "valid_max", "valid_range")
+MASKING_ATTRIBUTES = ("_FillValue", "missing_value", *RANGE_ATTRIBUTES)
 ATTRIBUTES = (*MASKING_ATTRIBUTES, "scale_factor", "add_offset", "_Unsigned")
 # NetCDF's default fill values, which unwritten cells contain; byte types have none
 UNWRITTEN: dict[str, float | int] = {

@@ -94,7 +94,7 @@ def test_the_watchdog_knows_who_is_missing(alive: float, what: str) -> None:
     ids=["named", "not named", "time limit"],
 )
 def test_a_stopped_rank_is_reported_where_it_stopped(end, has_heartbeat, skew):
-    """The launcher continues the rank before ending it, and the ranks' clocks differ."""
+    # The launcher continues the rank before ending it, and the ranks' clocks differ.
     resumed = NOW + 0.02 + skew
     events = Event(NOW - 10, 9, "backward"), Event(resumed, 9, "reduce")
     stopped = rank(2, events=events, alive=NOW - 10, signals=TERM)
