@@ -36,6 +36,8 @@ def watch_overwritten(tensor: Tensor, what: str) -> None:
     if node is not None and torch.is_grad_enabled():
         _warn_in_backward(node, what)
         return
+    if not (private.storage_use_count and private.tensor_use_count):
+        return  # CPU builds before PyTorch 2.8 cannot tell what autograd has saved
     # With `no_grad` or `detach`, the program expects no gradient through the collective. It is then
     # right unless autograd has saved the memory.
     other_users = _count_users(tensor) - 1 - (base is not None)

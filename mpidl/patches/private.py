@@ -2,6 +2,8 @@
 
 Functions and classes are PyTorch's own objects, and attribute readers are `operator.attrgetter`s,
 so neither adds a Python call. A name that this PyTorch lacks raises an error when it is used.
+Some supported versions lack `tensor_use_count`, `storage_use_count` or `swap_storage`, so a caller
+must first test whether these are true.
 """
 
 from __future__ import annotations

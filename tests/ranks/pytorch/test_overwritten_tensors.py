@@ -5,10 +5,12 @@ import pytest
 import mpidl.distributed as dist
 from mpidl import collectives
 from mpidl.log import logger
+from mpidl.patches.lookup import MissingName
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.collectives import overwrites  # noqa: E402
+from mpidl.patches import private  # noqa: E402
 
 pytestmark = [pytest.mark.mpi]
 CALLS = {
@@ -68,3 +70,20 @@ def test_correct_programs_get_no_warning(call, weight, warnings, context):
         reduce(loss, context)
     loss.backward()
     assert not warnings
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("name", ["storage_use_count", "tensor_use_count"])
+def test_a_pytorch_without_use_counts_warns_only_of_attached_tensors(
+    name, call, weight, warnings, context, monkeypatch
+):
+    monkeypatch.setattr(private, name, MissingName(name, "count"))
+    mean = weight.square().mean()
+    loss = mean.log()
+    CALLS[call](mean.detach(), context)
+    assert mean.item() == sum(0.125 + (2 + rank) ** 2 / 2 for rank in range(context.size))
+    loss.backward(retain_graph=True)
+    assert not warnings
+    CALLS[call](mean, context)
+    loss.backward()
+    assert len(warnings) == 1
