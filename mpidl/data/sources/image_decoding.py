@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,6 +27,9 @@ from mpidl.extras import load_extra
 from mpidl.files import reading
 from mpidl.log import logger
 from mpidl.options import Section
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm", ".webp"}
 _LARGEST = 1 << 14  # limit for --size
@@ -246,7 +249,7 @@ class ImageReader:
         upright = self._ops.exif_transpose(image)
         gray = image.mode in _GRAY and not image.palette
         gray = self._colors == "gray" if self._colors else gray
-        if image.mode in _TRANSPARENT or "transparency" in image.info:
+        if _has_transparency(image):
             upright = self._on_white(upright)
         return np.asarray(self.fit(upright.convert("L" if gray else "RGB")))
 
@@ -332,6 +335,12 @@ def _is_tiff(path: Path, file: BinaryIO | None) -> bool:
         return stream.read(4) in tiff.SIGNATURES
 
 
+def _has_transparency(image: Image) -> bool:
+    # Since Pillow 13.1, the alpha values of a PNG file's palette are no longer in `info`.
+    has_alpha_palette = image.palette is not None and image.palette.mode == "RGBA"
+    return image.mode in _TRANSPARENT or "transparency" in image.info or has_alpha_palette
+
+
 def _note_losses(image: Any) -> list[str]:
     """Return notes on the data, such as transparency, that decoding a Pillow image will lose."""
     if image.format == "TIFF":
@@ -339,7 +348,7 @@ def _note_losses(image: Any) -> list[str]:
         if not tiff.is_plain_tiff(image):
             return [_NARROWED]
         return [] if nodata is None else [tiff.note_nodata(str(nodata))]
-    notes = [_ON_WHITE] if image.mode in _TRANSPARENT or "transparency" in image.info else []
+    notes = [_ON_WHITE] if _has_transparency(image) else []
     # The decoder's arguments hold the raw mode of a PNG file, and the maximum of a PPM file.
     arguments = image.tile[0][3] if image.tile else ""
     is_deep = ";16" in str(arguments) if image.format == "PNG" else False

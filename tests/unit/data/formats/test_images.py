@@ -190,6 +190,25 @@ def test_transparent_places_are_white(tmp_path: Path, mode: str) -> None:
     assert (image[0] == 0).all() and (image[1] == 255).all()
 
 
+def test_the_alpha_values_of_a_palette_count_as_transparency(tmp_path, monkeypatch):
+    pillow = pytest.importorskip("PIL.Image")
+    drawn = np.zeros((2, 2, 4), np.uint8)
+    drawn[0, :, 3] = 255
+    (tmp_path / "a").mkdir()
+    pillow.fromarray(drawn).convert("P").save(tmp_path / "a" / "a.png")
+    open_image = pillow.open
+
+    def open_like_pillow_13_1(*arguments, **options):
+        image = open_image(*arguments, **options)
+        image.apply_transparency()
+        return image
+
+    monkeypatch.setattr(pillow, "open", open_like_pillow_13_1)
+    source = open_source([tmp_path])
+    assert source.read(0, 1)["image"][0, :, 0, 0].tolist() == [0, 255]
+    assert any("become white" in note for note in source.notes)
+
+
 def test_images_beyond_what_pillow_reads_are_to_be_cut(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

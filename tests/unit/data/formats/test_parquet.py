@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from mpidl.data import formats
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import NO_ROLES, Roles
+from mpidl.data.tables.arrow_file import ArrowTable
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
@@ -107,6 +108,23 @@ def test_words_as_other_programs_write_them(tmp_path: Path, kind: str) -> None:
     source = open_source([path], Roles(labels=("kind",)))
     assert source.class_names == ("cat", "dog", "emu")
     assert source.read(5, 8)["label"].tolist() == [2, 1, 0]
+
+
+@pytest.mark.parametrize("is_coded", [False, True])
+def test_string_views_are_copied_for_a_pyarrow_that_cannot_cast_them(
+    is_coded, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("mpidl.data.tables.stored._CASTS_VIEWS", False)
+    words = ["oak", None, "a name of more than 12 bytes", "oak"]
+    views = arrow.array(words, arrow.string_view())
+    if is_coded:  # as Polars writes categories
+        indices = arrow.array([0, None, 1, 0], arrow.uint32())
+        views = arrow.DictionaryArray.from_arrays(indices, arrow.array(words[::2], views.type))
+    path = write(tmp_path / "1.arrow", arrow.table({"word": views, "y": [0.5, 1.5, 2.5, 3.5]}))
+    (batch,) = ArrowTable([path]).plain((), (0, 1)).read(["word"], 1, 4)
+    assert batch["word"].type == arrow.string() and batch["word"].to_pylist() == words[1:]
+    with raises(DataError, match="row 1 has no value", column="word"):
+        open_source([path], Roles(labels=("y",)))
 
 
 def test_labels_do_not_wrap_around(tmp_path: Path) -> None:
