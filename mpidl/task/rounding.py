@@ -37,11 +37,18 @@ def differs_only_by_rounding(field: FieldSpec, saved: FieldSpec, data_std: float
     if saved.std == (1.0,) and data_std:
         scale = np.array([data_std])
     for key in ("mean", "center", "missing"):
-        values = getattr(saved, key)
-        tolerance = STD_TOLERANCE * _per_channel(scale, len(values))
-        if not np.isclose(getattr(field, key), values, MEAN_TOLERANCE, tolerance, True).all():
+        now, before = np.array([getattr(field, key), getattr(saved, key)])
+        if not _are_close(now, before, STD_TOLERANCE * _per_channel(scale, len(before))):
             return False
     return True
+
+
+def _are_close(now: np.ndarray, before: np.ndarray, tolerances: np.ndarray) -> bool:
+    # NumPy 1.26 accepts an array of tolerances only if all values are finite.
+    finite = np.isfinite(now) & np.isfinite(before)
+    if not np.array_equal(now[~finite], before[~finite], equal_nan=True):
+        return False
+    return np.allclose(now[finite], before[finite], MEAN_TOLERANCE, tolerances[finite])
 
 
 def list_changed_fields(
