@@ -7,7 +7,6 @@ from typing import Any, Literal, Protocol, cast
 
 from msgspec.structs import asdict
 
-from mpidl.compat import provide_former_names
 from mpidl.errors import ConfigError, nearest
 from mpidl.nn import Layer
 from mpidl.nn.model import DescribedLayers, Description
@@ -120,6 +119,3 @@ def build_layers(
     read = asdict(MODELS.options(name).read(tree, Place(("model",))))
     description = Description(name, read, tuple(input_shape))
     return DescribedLayers(MODELS[name](input_shape, outputs, **read), description)
-
-
-provide_former_names(__name__)

@@ -8,7 +8,6 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from mpidl.compat import with_former_arguments
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.models import model
 from mpidl.nn import (
@@ -153,7 +152,6 @@ def _stage(
 
 
 @model(samples="image", tiny={"depth": 10, "width": 8}, real={"depth": 50})
-@with_former_arguments
 def resnet(
     input_shape: tuple[int, ...],
     outputs: int,

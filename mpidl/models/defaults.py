@@ -1,27 +1,15 @@
-"""Defaults of model options that were added in a later release than the model.
-
-Files of earlier releases lack these options and imply the old behavior. New files omit an option
-that has its old value, so that earlier releases can still read them.
-"""
+"""The options of a new run that differ from the defaults of the model's function."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
+from mpidl.migrations.model_options_14 import ADDED
+from mpidl.usercode.code import CAUSAL_LM
 
-# The options that each model gained in 0.3.0 or later, with the values that match the old behavior
-ADDED: Mapping[str, Mapping[str, Any]] = {
-    "fno": {"coordinates": False, "stencil": 1, "pad_mode": "zeros"},
-    "gpt": {"context": 0, "eos_token_id": ()},
-    CAUSAL_LM: {"legacy_loss": True, "recompute": False, "padding_free": False},
-    CLASSIFIER: {"recompute": False},
-    IMAGE_CLASSIFIER: {"recompute": False},
-}
-
-
-# Defaults for new runs. Programs that call a model function directly keep the old defaults.
+# The functions keep their own defaults, because the weights that a custom loop has saved depend on
+# them.
 BEGUN: Mapping[str, Mapping[str, Any]] = {
     "fno": {"coordinates": True},
     CAUSAL_LM: {"legacy_loss": False},
@@ -31,11 +19,6 @@ BEGUN: Mapping[str, Mapping[str, Any]] = {
 def add_new_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
     """Return the [model] section with the defaults for new runs filled in."""
     return {**BEGUN.get(str(model.get("name")), {}), **model}
-
-
-def add_former_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored [model] section, with missing options set to their legacy defaults."""
-    return {**ADDED.get(str(model.get("name")), {}), **model}
 
 
 def shorten(model: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,6 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
-from mpidl.compat import provide_former_names
 from mpidl.nn.layer import Backward, Layer, Runtime
 from mpidl.nn.losses import LOSSES, Loss, LossResult
 from mpidl.nn.model import Forward, GradientsReady, Model, ModelBackward
@@ -155,4 +154,3 @@ export_lazily(
     "mpidl.nn.pytorch:from_torch to_torch",
     "mpidl.nn.unroll:FrameLoss Unrolled",
 )
-provide_former_names(__name__)

@@ -63,17 +63,6 @@ class Assignments:
     chains: Sequence[Sequence[ZeroStage]] = ()
     output_layer: str = ""
 
-    @classmethod
-    def of(cls, parameters: FlatParameters) -> Assignments:
-        """Return a new record, or the one in the attributes of an object that 0.12.0 pickled."""
-        stored = vars(parameters)
-        return cls(
-            stored.pop("_unassigned_names", {*parameters.slots, *parameters.state_slots}),
-            stored.pop("_constructed_state", {}),
-            stored.pop("_checks_zeros", False),
-            stored.pop("_zero_matrices", None),
-        )
-
     def record_construction(self, parameters: FlatParameters, *, has_custom_bind: bool) -> None:
         """Note that the layers are bound. All later changes are the program's."""
         self.zeros.clear()

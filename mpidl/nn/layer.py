@@ -20,7 +20,6 @@ import numpy as np
 
 from mpidl.backend import Array, Ops, Workspace
 from mpidl.backend.contract.basic import Nonlinearity
-from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.log import logger
 from mpidl.nn.construction import construction_of, record_attributes, record_calls
@@ -57,7 +56,6 @@ def require_opt_in(cls: type, *flags: str) -> None:
                 setattr(cls, flag, False)
 
 
-@with_former_names
 class Layer(ABC):
     """Base class of layers. A layer object is used at one position of one model.
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.config.defaults import has_default
 from mpidl.data import Reader
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
@@ -187,8 +186,7 @@ def _build_loss(
         example = getattr(model.layers[0], "example_outputs", None)
         torch_loss = cast("TorchLoss", loss) if has_own_loss(config.loss) else None
         if torch_loss and task.spec.task in PACKING_TASKS:
-            is_stored = has_default(config.defaults, "stored_targets")
-            torch_loss.form_rule = "stored" if is_stored else "former"
+            torch_loss.chooses_form = True
         try_loss(loss, task, shape, reader.fields, samples, example)
     if torch_loss:
         task.spec = inputs.spec = record_loss_trial(task.spec, torch_loss)

@@ -10,10 +10,9 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from numpy.typing import NDArray
 
-from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files.decoding import decode_json
-from mpidl.models.defaults import add_former_defaults
+from mpidl.migrations.model_options_14 import add_omitted_options
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.registry import Registry
@@ -135,7 +134,7 @@ class OwnFormat(Format):
             return {}
         if settings.get("name") == "gpt" and (positions := shapes.get("embedding1.positions")):
             settings["context"] = positions[0]
-        return add_former_defaults(settings)
+        return add_omitted_options(settings)
 
     @staticmethod
     def sources(model: Model, tensors: Tensors) -> dict[str, WeightSource]:
@@ -163,6 +162,3 @@ def norm_sources(ours: str, theirs: str, *, running: bool) -> dict[str, WeightSo
     """
     parts = ["weight", "bias", *(["running_mean", "running_var"] if running else [])]
     return {f"{ours}.{part}": WeightSource(f"{theirs}.{part}") for part in parts}
-
-
-provide_former_names(__name__)

@@ -13,7 +13,6 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.backend.array import as_number
-from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn.arguments import has_real_dtype, move_to_backend
 from mpidl.nn.divisors import open_records, record_scale
@@ -22,7 +21,6 @@ from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section
 
 
-@with_former_names
 @dataclass(frozen=True)
 class LossResult:
     """The gradient and summed metrics of one micro-batch, valid until the loss is called again.

@@ -35,7 +35,6 @@ from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import SUM, TorchReductions, divide_or_zero, to_number
 from mpidl.nn.torch.target_forms import (
     BroadcastWatcher,
-    FormRule,
     FormTrial,
     apply_form,
     choose_form,
@@ -78,7 +77,7 @@ class TorchLoss(Loss, PythonState):
     Attributes:
         trained: The trainable parameters of a loss that is a module, by name.
         ignored_outputs: The positions of the packed outputs that had no effect in the trial.
-        form_rule: If it is set, the trial may change `target_form`.
+        chooses_form: Whether the trial may change `target_form`.
         target_form: See `InputSpec`.
         has_column_targets: Whether the stored targets (n,) were given as (n, 1).
         form_note: States the shapes, if the trial has set `target_form`.
@@ -90,7 +89,7 @@ class TorchLoss(Loss, PythonState):
     is_own = True
     transposes_series = False  # see `Arguments`
     packed: PackedOutputs | None = None
-    form_rule: FormRule | None = None
+    chooses_form = False
     target_form: TargetForm | None = None
     has_column_targets = False
     form_note = ""
@@ -140,7 +139,8 @@ class TorchLoss(Loss, PythonState):
         self.is_reproducible = not self._attributes.unstable
         trial._is_trial, trial.has_weights = True, self.has_weights
         trial.transposes_series = self.transposes_series
-        trial.packed, trial.form_rule = self.packed, self.form_rule
+        trial.packed = self.packed
+        trial.chooses_form = self.chooses_form
         trial.has_column_targets = self.has_column_targets
         try:
             call(trial)
@@ -308,37 +308,23 @@ class TorchLoss(Loss, PythonState):
         return _Reduced(value, count / self._unit, count / self._unit)
 
     def _examine_forms(self, x: Tensor, targets: Array, outputs: Shape) -> None:
-        """Set `target_form` as `form_rule` requires, and examine the loss with it."""
+        """Choose `target_form` if `chooses_form` is set, and examine the loss with it."""
         self.target_form = None
         stored = to_tensor(targets, self._device)
-        former = to_tensor(self.shape_targets(targets, outputs), self._device)
         prediction, oriented = self._orient(x, stored)
         shape, packed = tuple(prediction.shape), self.packed
         if packed:
             shape = (len(x), *packed.structure.shapes[packed.index or 0])
-        is_new = bool(packed and (packed.link or packed.index is None))  # 0.13.0 refuses these
-        forms = list_forms(oriented, shape, may_cast=is_new, is_column=self.has_column_targets)
-        if not self.form_rule or len(forms) == 1:
-            self._examine(x, former)
+        may_cast = bool(packed and (packed.link or packed.index is None))
+        forms = list_forms(oriented, shape, may_cast=may_cast, is_column=self.has_column_targets)
+        if not self.chooses_form or len(forms) == 1:
+            self._examine(x, to_tensor(self.shape_targets(targets, outputs), self._device))
             return
-        try_forms = partial(self._try_forms, x, stored, forms)
-        if self.form_rule == "former" and not is_new:
-            try:
-                # Further calls could advance a global counter of the loss, and so change the run.
-                if self._examine(x, former):
-                    used = self._orient(x, former)[1].shape
-                    trials = try_forms()
-                    for trial in (each for each in trials if each.shape == used):
-                        self.form_warning = doubt_form(trial, trials, is_former=True)
-                return
-            except ConfigError as error:
-                if failures.concerns_strides(error) or not try_forms():
-                    raise
         self.target_form = forms[0]
-        if trials := try_forms():
+        if trials := self._try_forms(x, stored, forms):
             chosen = choose_form(trials)
             self.target_form = chosen.form
-            self.form_warning = doubt_form(chosen, trials, is_former=False)
+            self.form_warning = doubt_form(chosen, trials)
             self.form_note = describe_chosen_form(chosen, trials, forms[0].shape_of(oriented.shape))
         self._examine(x, stored)
 

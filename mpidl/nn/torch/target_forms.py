@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Literal, NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,9 +17,6 @@ from torch.overrides import TorchFunctionMode
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.module_interface import TargetForm, format_batch_shape
 from mpidl.nn.specs import Shape
-
-# Which form a loss gets unless it needs another: that of a DataLoader, or that of 0.13.0
-FormRule: TypeAlias = Literal["stored", "former"]
 
 
 class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
@@ -142,7 +139,7 @@ def describe_chosen_form(chosen: FormTrial, trials: Sequence[FormTrial], given: 
     return text
 
 
-def doubt_form(used: FormTrial, trials: Iterable[FormTrial], *, is_former: bool) -> str:
+def doubt_form(used: FormTrial, trials: Iterable[FormTrial]) -> str:
     """Return a warning if the loss seems to be written for another form, or else ""."""
     if used.is_mean and not used.ignores_targets:
         return ""
@@ -159,8 +156,6 @@ def doubt_form(used: FormTrial, trials: Iterable[FormTrial], *, is_former: bool)
     other = choose_form(others)
     sizes = ", ".join(map(str, (-1, *other.shape[1:])))
     remedy = f"begin the loss with targets = targets.reshape({sizes})"
-    if is_former and (other.is_mean or other.is_given):
-        remedy += ', or set defaults = "0.14", and start a new run'
     effect = "computes another value with each"
     if used.ignores_targets:
         effect = "does not depend on their values"

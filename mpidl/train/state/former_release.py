@@ -26,9 +26,10 @@ from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
 from mpidl.files.decoding import decode_tree
 from mpidl.log import logger
+from mpidl.migrations.model_options_14 import ADDED
 from mpidl.modeling.matching import list_label_orders
 from mpidl.modeling.normalization import may_take_pretrained
-from mpidl.models.defaults import ADDED, as_option
+from mpidl.models.defaults import as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.options import Positive
 from mpidl.task import InputSpec

@@ -1,7 +1,5 @@
 """Automatic initialization keeps what a program has set, and reports what it has forgotten."""
 
-from copy import copy
-
 import numpy as np
 import pytest
 
@@ -137,15 +135,6 @@ def test_drawn_weights_that_are_called_dead_stay_zero_in_training(rng, capsys):
         assert not any(parameters.value(name).any() for name in dead), model
         reported += bool(dead)
     assert reported > 20
-
-
-def test_the_record_in_a_pickle_of_0_12_is_kept():
-    model = build()
-    model.parameters = parameters = copy(model.parameters)
-    unassigned = vars(parameters).pop("_assignments").unassigned
-    parameters._unassigned_names = unassigned - {"dense3.weight"}
-    parameters.refresh(train=True)
-    assert_initial_except(model, "dense3.weight", 0)
 
 
 def test_a_value_from_the_construction_is_not_the_programs():

@@ -194,7 +194,8 @@ class Attributes:
 
     def _apply(self, change: Change, walk: Walk) -> None:
         path, record = change.path, change.record
-        if record.kind in ("stored", "opaque") or path[-1] == HOOKS_INSTALLED:  # 0.4.0 saved it
+        # A file may contain the marker of the hooks, which only applies to the writing process.
+        if record.kind in ("stored", "opaque") or path[-1] == HOOKS_INSTALLED:
             return
         is_extra = path[-1] == EXTRA_STATE and path in walk.entries
         holder = walk.entries[path].holder if is_extra else walk.holder(path[:-1])
@@ -287,7 +288,7 @@ def export_state(
 
 
 def decode_state(data: bytes, where: str) -> SavedState:
-    """Parse `Export.data`. Empty data, as in checkpoints of earlier releases, means no changes.
+    """Parse `Export.data`. Empty data means no changes.
 
     Raises:
         CheckpointError: The bytes are malformed.

@@ -18,6 +18,7 @@ from mpidl.messages import list_names
 from mpidl.nn.module_interface import TrialRequest
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.evaluation_trial import EvaluationPasses
 from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.packing import OutputPacker
 from mpidl.nn.torch.sharded.construction import discarding_gradients
@@ -55,7 +56,6 @@ from mpidl.nn.torch.trial import (
     TrialPasses,
     try_module,
 )
-from mpidl.nn.torch.trial_up_to_0_9 import EvaluationPasses
 from mpidl.patches.private import finish_lazy_layer
 from mpidl.usercode.module_call import ModuleCall
 
@@ -368,10 +368,7 @@ class ModuleBlueprint:
         return records
 
     def _try_in_float32(self, shape: Shape, error: ConfigError) -> ModuleTrial:
-        """Repeat the test passes in float32, after they failed with the module's own dtypes.
-
-        Earlier releases converted every module to float32.
-        """
+        """Repeat the test passes in float32, after they failed with the module's own dtypes."""
         tensors = named_tensors(self.module).values()
         if any(tensor.is_floating_point() and tensor.dtype != torch.float32 for tensor in tensors):
             self.factory.cast = torch.float32

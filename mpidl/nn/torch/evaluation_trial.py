@@ -1,7 +1,7 @@
-"""The one-sample trial, for checkpoints up to 0.9.0, which lack a `ModuleCall`.
+"""The one-sample trial, for calls of a module that no stored `ModuleCall` describes.
 
-It also serves calls that no record describes: another grid size, or the code of `--code`. It
-guesses from a list of operators whether one sample is enough. These rules are frozen: add no case.
+Those are calls with another grid size, with the code of `--code`, or from a checkpoint without the
+record. The trial infers from the module's operators whether one sample is enough.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 
 from mpidl.nn.torch.batch_norm import BatchNormCalls
 from mpidl.nn.torch.tracking.effects import EffectProbe, are_close
-from mpidl.nn.torch.tracking.operators_up_to_0_9 import BATCHED_ELEMENTS, OperatorProbe
+from mpidl.nn.torch.tracking.operator_probe import BATCHED_ELEMENTS, OperatorProbe
 from mpidl.nn.torch.trial import (
     ModuleTrial,
     TrialPasses,

@@ -1,7 +1,4 @@
-"""Guesses from its operators whether a module's outputs depend on the size of its batch.
-
-The batch sizes of predictions must stay those of 0.9.0, so these rules are frozen: add no case.
-"""
+"""Guesses from its operators whether a module's outputs depend on the size of its batch."""
 
 from __future__ import annotations
 
