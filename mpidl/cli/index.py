@@ -15,7 +15,6 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.cli.sample_options import SampleFlags, print_fields
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs
-from mpidl.compat import differences
 from mpidl.errors import MpidlError
 from mpidl.log import WarningText, logger
 
@@ -94,10 +93,6 @@ class IndexCommand(Command, frozen=True):
         if context.is_root:
             for note in notes + describe_slow(indexed):
                 logger.notice(note)
-            packings = (indexed.manifest.shards[0].packing or {}).items()
-            packed = [name for name, packing in packings if packing.load().is_scaled]
-            if packed and not self.samples.frames:
-                differences.PACKED_INDEX.warn(", ".join(packed))
         if context.is_root and not self.json:
             printed: dict[str, str] = {}
             for name, manifest in indexed.parts.items():
@@ -117,7 +112,7 @@ def _options(args: IndexCommand) -> IndexOptions:
         statistics=args.statistics,
         sample=args.sample,
         overwrite=args.overwrite,
-        unpack=args.unpack and not differences.PACKED_INDEX.is_restored,
+        unpack=args.unpack,
     )
 
 

@@ -251,11 +251,11 @@ def _write_blocks(
     args: InitCommand, blocks: list[Block], ranks: int, parameters: int, what: str, page: str
 ) -> JsonObject:
     """Write the configuration of a model that --model names, and refer to a page of the manual."""
-    from mpidl.config.suggest import NEWEST_DEFAULTS, write_toml
+    from mpidl.config.suggest import write_toml
 
     command = f"mpirun -n {ranks} mpidl train {shlex.quote(str(args.out))}"
     header = f"Train: {command}", f"See {page}."
-    text = write_toml([NEWEST_DEFAULTS, *blocks], header)
+    text = write_toml(blocks, header)
     write_file(args.out, text.encode())
     if not args.json:
         print(f"{args.out}: {what}. Train it with\n  {command}")
@@ -389,9 +389,9 @@ def _try_recipes(facts: Facts, advice: TransformAdvice, training: Mixture) -> Re
 
 def _build_quietly(blocks: Sequence[Block]) -> Config:
     from mpidl.config import build_config
-    from mpidl.config.suggest import NEWEST_DEFAULTS, write_toml
+    from mpidl.config.suggest import write_toml
 
-    tree = tomllib.loads(write_toml((NEWEST_DEFAULTS, *blocks), ()))
+    tree = tomllib.loads(write_toml(blocks, ()))
     return build_config(tree, "mpidl init", note=lambda text: None)
 
 
@@ -419,9 +419,9 @@ def render(
     Raises:
         MpidlError: The suggested settings do not match the data.
     """
-    from mpidl.config.suggest import NEWEST_DEFAULTS, write_toml
+    from mpidl.config.suggest import write_toml
 
-    blocks = NEWEST_DEFAULTS, *suggestion.blocks
+    blocks = suggestion.blocks
     body = write_toml(blocks, ())
     parameters = check(body, facts, str(args.out), notes)
     data = " ".join(map(str, args.data))

@@ -53,9 +53,9 @@ class PredictCommand(Command, frozen=True):
         output: Outputs to write instead of the task's defaults; for a custom step, the names of the
             outputs to keep.
         metrics: Also compute metrics against the targets, as 'mpidl evaluate' does.
-        ids: Position of the sample number, key and class name columns (default: last; first for
-            models that mpidl 0.2.0 trained). "source" adds the file, group, row, ids and time of
-            each sample to a table; other formats always have them.
+        ids: Position of the sample number, key and class name columns (default: last). "source"
+            adds the file, group, row, ids and time of each sample to a table; other formats always
+            have them.
         join: Write a .csv copy of the input table with added prediction columns, named after the
             target.
         watch: Predict for files as they arrive in this folder, until SIGTERM, SIGINT or a file

@@ -22,7 +22,6 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
-from mpidl.compat import with_former_names
 from mpidl.data.loading.loader import Batch, Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.schema.field import Field
@@ -51,6 +50,3 @@ export_lazily(
     "mpidl.data.prepare.appending:ShardWriter",
     "mpidl.data.prepare.growing.parts:FieldPart",
 )
-
-for _kind in (Field, Manifest):
-    with_former_names(_kind)

@@ -120,7 +120,6 @@ class LoadedModel(ABC):
         files: The files that it was loaded from.
         lock: Held during a user's call, because all calls share one workspace and one grid size.
         release: The release that wrote its checkpoint, or "".
-        first_version: The version that the first job of its run has recorded, or "".
         decodes_images: Whether image files are decoded as `mpidl shard` does.
         split: Runs the passes of a Hugging Face model that is split over a group of ranks.
     """
@@ -136,7 +135,6 @@ class LoadedModel(ABC):
     stored_models: StoredModels
     loss_state: RunState | None = None
     release = ""
-    first_version = ""
     decodes_images = True
     split: PagedModel | None = None
 
@@ -272,7 +270,6 @@ class LoadedRun(LoadedModel):
         self.title = "custom" if meta.is_hand_built else self.config.model.name
         self.stored_models = meta.pretrained
         self.release = meta.release
-        self.first_version = str(meta.origins[0].environment.get("mpidl")) if meta.origins else ""
         self.batch_size = max(self.config.train.global_batch // self.config.train.micro_batches, 1)
         self.position = self._find_position()
 

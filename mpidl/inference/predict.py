@@ -124,7 +124,7 @@ class Predictor:
         >>> import numpy as np
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, [0, 1] * 50
-        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, defaults="0.14", verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
         >>> predictor = mpidl.Predictor(run.path)
         >>> predictor.predict({"features": np.float32([[1.0], [-1.0]])})["label"].tolist()
         [1, 0]
@@ -212,11 +212,6 @@ class Predictor:
     def digest(self) -> str:
         """Return a fingerprint of the parameters, the layer state and the quantization settings."""
         return self._predictor_source.compute_digest()
-
-    @property
-    def trained_by_0_2(self) -> bool:
-        """Whether mpidl 0.2.0 started the run, even if a later release resumed or quantized it."""
-        return self._predictor_source.first_version == "0.1.0"  # as 0.2.0 reported itself
 
     @property
     def shape(self) -> tuple[int, ...]:

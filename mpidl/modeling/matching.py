@@ -6,8 +6,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from msgspec.structs import replace
-
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.transforms import settle_transforms
@@ -173,7 +171,7 @@ def build_task_and_model(
         else:
             _warn_of_planes(task)
         built = corrected or built
-    _note_arrangement(*built, config, features, labels)
+    _note_arrangement(*built, config, features)
     return built
 
 
@@ -226,27 +224,6 @@ def _warn_of_planes(task: Task) -> None:
     logger.routed_warning(text)
 
 
-def _would_change(
-    config: Config, features: Mapping[str, Field], labels: Mapping[str, Field]
-) -> list[str]:
-    """Return the fields that `data.named_axes = true` would arrange or normalize differently."""
-    by_names = replace(config, data=replace(config.data, named_axes=True))
-    now = arrange_fields(config, features, labels, volumes=False)
-    named = arrange_fields(by_names, features, labels, volumes=False)
-    if not named:
-        return []
-    from mpidl.modeling.fields.levels import find_unmeasured
-
-    unmeasured = find_unmeasured(named, {**features, **labels})
-    changed = []
-    for name, axes in named.items():
-        is_moved = name not in now and axes.order != tuple(sorted(axes.order))
-        is_last_space = name not in now and len(axes.space) == len(axes.shape) > 2
-        if name in unmeasured or is_moved or is_last_space:
-            changed.append(name)
-    return changed
-
-
 def _with_setting(
     error: ConfigError, config: Config, features: Mapping[str, Field], labels: Mapping[str, Field]
 ) -> ConfigError:
@@ -261,19 +238,13 @@ def _with_setting(
         return error
     elif config.data.named_axes and arrange_fields(config, features, labels, volumes=False):
         advice = AS_STORED
-    elif not config.data.named_axes and _would_change(config, features, labels):
-        advice = "data.named_axes = true arranges the axes by their names"
     else:
         return error
     return error.replace(remedy=f"{error.remedy}; {advice}")
 
 
 def _note_arrangement(
-    task: Task,
-    model: Model,
-    config: Config,
-    features: Mapping[str, Field],
-    labels: Mapping[str, Field],
+    task: Task, model: Model, config: Config, features: Mapping[str, Field]
 ) -> None:
     spec, output = task.spec, model.ends.output_shape
     space = task.input_shape[:-1]
@@ -285,19 +256,6 @@ def _note_arrangement(
         )
     if note := doubt_series_order(spec, config.model.name, features):
         logger.info(note)
-    if config.data.named_axes is not None or spec.series_channels_first:
-        return
-    if moved := [f.name for f in (*spec.features, *spec.target.fields) if f.permutation]:
-        logger.info(
-            f"the axes of {', '.join(map(repr, moved))} are arranged so that inputs and labels "
-            f"match, unlike in 0.7.0; {AS_STORED}"
-        )
-    elif changed := _would_change(config, features, labels):
-        logger.info(
-            'defaults = "0.8" at the top of the settings would give a new run data.named_axes = '
-            f"true, which arranges and normalizes {changed[0]!r} by the names of its axes "
-            "(docs/reference/settings.md#defaults)"
-        )
 
 
 def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> str:

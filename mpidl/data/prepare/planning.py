@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,6 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.compat.differences import TRAJECTORY_WINDOWS
 from mpidl.data.formats import are_tables, open_source
 from mpidl.data.formats.merging import pair_sources
 from mpidl.data.prepare.dated import find_thinning, select_samples
@@ -47,7 +46,6 @@ from mpidl.data.sources.series_windows import Windows, cut_series, require_forec
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.errors import ConfigError, DataError, MpidlError
-from mpidl.log import WarningText
 
 ALL_ROWS = (0, None)
 OpenCode = Callable[[dict[str, Any]], Source]  # takes the arguments of `open_source`
@@ -261,19 +259,14 @@ class _Planner:
 
     def as_steps(self, source: Source) -> Source:
         """Return the source with a sample for each time step, if windows are cut within samples."""
-        return as_time_steps(source, self.where) if self._choose_windows(source)[0] else source
+        return as_time_steps(source, self.where) if self._cuts_within_samples else source
 
-    def _choose_windows(self, source: Source) -> tuple[bool, list[str]]:
-        """Return whether a time axis within the samples counts, and notes on that."""
+    @property
+    def _cuts_within_samples(self) -> bool:
+        """Whether windows are cut along a time axis within the samples, if they have one."""
         series = self._choice.plan.series
-        if self._windows is None or not self._windows.within or (series and series.order):
-            return False, []  # a column orders the rows
-        if self._known or not (timed := find_time_axes(source)):
-            return True, []
-        if TRAJECTORY_WINDOWS.is_restored:
-            return False, []
-        note = WarningText(f"--frames: {TRAJECTORY_WINDOWS.message}")
-        return True, [note] if self._may_mean_samples(timed) else []
+        is_ordered_by_column = bool(series and series.order)
+        return self._windows is not None and self._windows.within and not is_ordered_by_column
 
     def find_kept(
         self, source: Source, context: Context | None
@@ -298,9 +291,9 @@ class _Planner:
     def select(self, source: Source, is_kept: NDArray[np.bool_] | None, notes: list[str]) -> Source:
         """Select the rows, and cut them into windows if they are a time series."""
         choice = self._choice
-        within, more = self._choose_windows(source)
-        if notes or more:
-            source = replace(source, notes=(*source.notes, *notes, *more))
+        within = self._cuts_within_samples
+        if notes:
+            source = replace(source, notes=(*source.notes, *notes))
         has_trajectories = within and bool(find_time_axes(source))
         thinning = find_thinning(source, has_trajectories=has_trajectories)
         source = self._align_with_earlier(source)
@@ -329,14 +322,6 @@ class _Planner:
         return report_step(
             source, earlier.grids or None, earlier.plan, self.where, str(choice.like)
         )
-
-    def _may_mean_samples(self, timed: Collection[str]) -> bool:
-        """Return whether release 0.6.0 accepted these options, and gave windows of samples."""
-        choice = self._choice
-        has_axes = choice.plan.axes or any(choice.plan.array(name).axes for name in timed)
-        has_patterns = any({"*", "{"} & {*name} for name in choice.features)
-        is_new = has_patterns or choice.reading.get("in_place")
-        return bool(has_axes) and not is_new and TRAJECTORY_WINDOWS.needs_warning
 
     def _note_unused(self, source: Source) -> list[str]:
         """Return a note for each option without an effect, and on a guessed time axis."""

@@ -18,7 +18,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.compat import differences
 from mpidl.data.records.binary import ColumnarFormat, ColumnarReader, ImageList, detect_columnar
 from mpidl.data.records.delimited import CsvFormat, detect_csv
 from mpidl.data.records.index import FILE, NUMBER, OFFSET, WEIGHT, RecordScanner, Summarize, Weigh
@@ -241,8 +240,6 @@ class RecordFiles:
         usual = [name for name in scalars if is_id(name, plan.column(name)) and "/" not in name]
         self.keys = named or sorted(usual, key=lambda name: len(name) > 4)
         self._named_keys = named
-        if differences.RECORD_FIELDS.is_restored:
-            del self.keys[1:]
         cells = ((key, record.fields.get(key)) for record in self.head for key in self.keys)
         self._drop_keys({key for key, value in cells if len(encode_id(value)) > ID_BYTES})
 

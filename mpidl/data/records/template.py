@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from mpidl.compat import differences
 from mpidl.data.records.record import FileRecord
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import list_names
@@ -200,7 +199,7 @@ def _fits(name: str, value: object) -> bool:
 def detect_preset(names: Collection[str]) -> tuple[str, ...]:
     """Return the preset whose fields the records have, as the value of --template; or ()."""
     fields = set(names)
-    if fields & {"messages", "prompt"} or differences.RECORD_FIELDS.is_restored:
+    if fields & {"messages", "prompt"}:
         return ()
     if "conversations" in fields:
         return ("sharegpt",)

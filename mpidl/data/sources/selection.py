@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.compat import differences
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.missing import find_missing
 from mpidl.data.schema.ragged import join_samples
@@ -71,12 +70,8 @@ def without_fields(source: Source, dropped: Collection[str]) -> Source:
 def narrowed(source: Source) -> Source:
     """Return the source with float32 for the unpacked fields that lose nothing in it."""
     names = [name for name, known in source.metadata.items() if known.get("fits_float32")]
-    if not names or differences.PACKED_SHARDS.is_restored:
+    if not names:
         return source
-    wide = [name for name, field in source.fields.items() if field.dtype == "float64"]
-    if differences.PACKED_SHARDS.needs_warning and (changed := sorted({*names} & {*wide})):
-        note = f"{', '.join(changed)}: {differences.PACKED_SHARDS.message}"
-        source = replace(source, notes=(*source.notes, note))
 
     def narrow(name: str, array: NDArray[Any], start: int) -> NDArray[Any]:
         return array.astype(np.float32) if name in names and array.dtype == np.float64 else array

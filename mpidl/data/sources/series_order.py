@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.compat import differences
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
@@ -315,7 +314,7 @@ def _sort_steps(source: Source, where: str) -> Steps:
         )
     if marks is None and not is_steady(times):
         by, marks = _infer_series(source, clock, times, where)
-        if not (specified.order or differences.NUMBERED_SERIES.is_restored):
+        if not specified.order:
             _check_keys(source, clock, times, by, where)
         if by:
             notes.append(
@@ -462,8 +461,7 @@ def _check_keys(
                 file=where,
                 column=name,
                 remedy=f"add {_read_options([*clock, name], 'time')} if it is a time, or "
-                f"{_read_options(by, 'series')} for separate series; "
-                + differences.NUMBERED_SERIES.remedy,
+                f"{_read_options(by, 'series')} for separate series",
             )
 
 

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import cached_property, wraps
+from functools import cached_property
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -20,11 +20,10 @@ from msgspec import UNSET, structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.compat.names import warn
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference, describe_field, is_cut
 from mpidl.data.schema.grid import NO_GRID, FieldGrid
-from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, ReadingPlan, Role, TrainingData
+from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan, Role, TrainingData
 from mpidl.data.schema.ragged import Integers
 from mpidl.data.schema.ranges import Indices, list_indices, overlaps
 from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows
@@ -35,86 +34,6 @@ from mpidl.files import meant
 from mpidl.messages import list_names
 from mpidl.options import Section
 from mpidl.registry import NoOptions
-
-_Class = TypeVar("_Class", bound=type[Any])
-_POSITIONS = (
-    *("samples", "read", "class_names", "label", "candidates", "notes", "roles", "classes"),
-    *("units", "references", "fills", "columns", "levels", "missing", "numbers", "keys"),
-    *("shared", "column"),
-)
-# Argument that mapped field names to values -> the key of `FieldMetadata` that replaces it
-_PER_FIELD = {
-    "roles": "role",
-    "classes": "classes",
-    "units": "units",
-    "references": "reference",
-    "fills": "fill",
-    "columns": "columns",
-}
-_REMOVED = frozenset({"class_names", "label", "levels", "shared", *_PER_FIELD})
-
-
-def accept_legacy_arguments(source_class: _Class) -> _Class:
-    """Let `Source` and `dataclasses.replace` accept deprecated arguments, with a warning."""
-    initialize = source_class.__init__
-
-    @wraps(initialize)
-    def initialize_either(source: Source, *args: Any, **kwargs: Any) -> None:
-        # The third positional argument was `class_names` and is now the mapping `metadata`.
-        if len(args) > 2 and not isinstance(args[2], Mapping):
-            args, kwargs = (), dict(zip(_POSITIONS, args, strict=False), **kwargs)
-        legacy = {name: kwargs.pop(name) for name in _REMOVED & kwargs.keys()}
-        initialize(source, *args, **kwargs)
-        if legacy:
-            _warn(f"Source({', '.join(f'{name}=' for name in sorted(legacy))})")
-            vars(source).update(_convert(source, legacy))
-
-    source_class.__init__ = initialize_either  # type: ignore[method-assign]
-    for name, key in _PER_FIELD.items():
-        setattr(source_class, name, property(_getter(name, key)))
-    return source_class
-
-
-def _convert(source: Source, legacy: Mapping[str, Any]) -> dict[str, Any]:
-    """Translate deprecated `Source` arguments into the equivalent current attributes."""
-    if legacy.get("label") is not None:
-        source = source.with_metadata({legacy["label"]: {"role": "label"}})
-    for name, key in _PER_FIELD.items():
-        metadata: Any = {field: {key: value} for field, value in legacy.get(name, {}).items()}
-        source = source.with_metadata(metadata)
-    if legacy.get("class_names") is not None:
-        labels = [source.label] if source.label else list(source.labels)
-        names = tuple(legacy["class_names"])
-        source = source.with_metadata({label: {"class_names": names} for label in labels})
-    attributes: dict[str, Any] = {"metadata": source.metadata}
-    if legacy.get("levels"):
-        arrays = {name: _levels(len(source.fields[name].shape)) for name in legacy["levels"]}
-        attributes["plan"] = (source.plan or OPEN).with_words(ReadingPlan(arrays=arrays))
-    if legacy.get("shared") is not None:
-        starts = np.arange(float(source.samples))
-        attributes["spans"] = np.stack([starts, starts + legacy["shared"]], axis=1)
-    return attributes
-
-
-def _levels(dimensions: int) -> ArrayPlan:
-    """Return the axis names of a field whose samples are (..., levels, latitude, longitude)."""
-    other: Axis = "other"
-    leading = [other] * (dimensions - 3)
-    return ArrayPlan(("sample", *leading, "channel", "y", "x"), why="the importer names its levels")
-
-
-def _getter(name: str, key: str) -> Callable[[Any], dict[str, Any]]:
-    def get(source: Any) -> dict[str, Any]:
-        _warn(f"Source.{name}")
-        values = {field: metadata.get(key) for field, metadata in source.metadata.items()}
-        return {field: value for field, value in values.items() if value is not None}
-
-    return get
-
-
-def _warn(old: str) -> None:
-    warn(f"{old} is deprecated since mpidl 0.3.0: use Source.metadata, .plan and .spans")
-
 
 T = TypeVar("T")
 SHOWN_FILES = 4
@@ -203,7 +122,6 @@ class Roles:
 NO_ROLES = Roles()
 
 
-@accept_legacy_arguments
 @dataclass(frozen=True)
 class Source:
     """Raw data with random access to its samples.

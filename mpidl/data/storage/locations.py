@@ -10,7 +10,6 @@ from typing import Any, ClassVar, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.compat import provide_former_names
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.extras import load_extra
 from mpidl.files import read_error
@@ -196,6 +195,3 @@ def has_secret(place: str) -> bool:
 def open_file_source(place: str) -> FileSource:
     """Return the `FileSource` for a folder or URL."""
     return RemoteSource(place) if is_remote(place) else LocalSource(Path(place))
-
-
-provide_former_names(__name__)

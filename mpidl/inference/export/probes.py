@@ -10,12 +10,11 @@ from pathlib import Path
 import numpy as np
 
 from mpidl.comm.context import single_rank
-from mpidl.config.defaults import has_default
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.inference.inputs.entrance import open_maybe_converted, watch_ranges
+from mpidl.inference.inputs.entrance import open_new, watch_ranges
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.modeling.evaluate import CheckedReader
@@ -36,8 +35,7 @@ def read_real_samples(predictor: Predictor, path: Path | None) -> Arrays | None:
     task, context = predictor.task, single_rank()
     elements = sum(math.prod(field.shape) for field in task.spec.features)
     if path is not None:
-        is_raw = has_default(predictor.config.defaults, "opener_everywhere")
-        with open_maybe_converted(task, path, is_raw=is_raw) as opened:
+        with open_new(task, [path]) as opened:
             assert opened.samples is not None
             arrays = opened.read(count_samples(len(opened.samples), elements))
         if watch := watch_ranges(predictor, context):

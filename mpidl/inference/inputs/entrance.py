@@ -20,7 +20,6 @@ from mpidl.data.opener.file import find_results
 from mpidl.data.opener.function import NO_OPENER, Opener, OpenerChoice
 from mpidl.data.schema.plan import OpenerPlan
 from mpidl.data.sources.source import Source
-from mpidl.errors import DataError
 from mpidl.inference.custom.as_trained import holds_table, open_step_arrays, open_table
 from mpidl.inference.inputs.samples import (
     RawSamples,
@@ -170,35 +169,6 @@ def _note_normalization(spec: InputSpec) -> Iterator[str]:
                 f"the model was fine-tuned on {field.name!r} in {field.units}, although its "
                 f"normalization is for {units}"
             )
-
-
-@contextmanager
-def open_maybe_converted(
-    model: Predictor | Task | InputSpec,
-    path: Path,
-    options: Mapping[str, Any] | None = None,
-    *,
-    is_raw: bool,
-    scored: bool = False,
-) -> Iterator[NewInput]:
-    """Call `open_new` for a file that programs of 0.13.0 have had to convert themselves.
-
-    Args:
-        is_raw: Whether the defaults pass it through the function of --open. Otherwise that happens
-            only if it cannot be read as it is.
-    """
-    stored = (model if isinstance(model, InputSpec) else model.spec).opener
-    enter = partial(open_new, model, [path], None, options, scored=scored)
-    with ExitStack() as resources:
-        if is_raw or stored is None or not OpenerChoice().applies([path], stored):
-            opened = resources.enter_context(enter())
-        else:
-            try:
-                opened = resources.enter_context(enter(function=False))
-                warn_of_skipped_function(stored, path)
-            except DataError:
-                opened = resources.enter_context(enter())
-        yield opened
 
 
 def warn_of_skipped_function(plan: OpenerPlan, path: Path) -> None:

@@ -10,7 +10,6 @@ import msgspec
 
 from mpidl.comm import objects
 from mpidl.comm.context import Context
-from mpidl.config.defaults import ties_within_rounding
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import DataError, MpidlError
@@ -125,13 +124,11 @@ class Assessment:
         leaks = [
             leak._replace(split="") for leak in self._stored.leaks or () if leak.split in splits
         ]
-        config = predictor.config
-        ignores_rounding = ties_within_rounding(config.defaults, config.train.precision)
         return msgspec.structs.replace(
             comparison,
             step=predictor.meta.step,
             leaks=leaks,
-            ignores_rounding=ignores_rounding,
+            ignores_rounding=predictor.config.train.precision != "float64",
             limits=self._stored.limits,
         )
 

@@ -13,7 +13,6 @@ from typing import Any, cast
 from msgspec import structs
 
 from mpidl.comm.context import Context
-from mpidl.config.defaults import has_default
 from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.formats.stored import describe_stored
@@ -299,23 +298,13 @@ class WorkChooser:
             raise
 
     def _fits_as_it_is(self, paths: Sequence[Path], trained: StepData) -> bool:
-        """Return whether files hold each input of the step as an array or a column of lists.
-
-        Before the defaults of 0.10, as many columns fit too, if none has a trained name.
-        """
+        """Return whether files hold each input of the step as an array or a column of lists."""
         source = open_plainly(paths, {**self._settings.source, "context": self._context})
         if source is None:
             return False
         with self._context.fail_together("choosing the data"):
             names = {name for name, field in source.fields.items() if not field.columns}
-            features = trained.select("feature")
-            if not has_default(self._predictor.config.defaults, "columns_by_name"):
-                columns = {column for field in source.fields.values() for column in field.columns}
-                for name in features.keys() & source.fields.keys():
-                    has_count = source.fields[name].shape == features[name].shape
-                    if has_count and columns.isdisjoint(features[name].columns):
-                        names.add(name)
-        return features.keys() <= names
+        return trained.select("feature").keys() <= names
 
     def _open_source(self, paths: Sequence[Path], spec: InputSpec, *, as_table: bool) -> Source:
         options, scored = self._settings.source, self._settings.outputs is None

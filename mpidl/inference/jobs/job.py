@@ -17,7 +17,6 @@ from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
 from mpidl.comm.objects import largest
 from mpidl.comm.signals import StopRequest
-from mpidl.config.defaults import has_default
 from mpidl.data.formats import choose_importers, open_tables
 from mpidl.data.opener.calling import OpeningStoppedError
 from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
@@ -310,10 +309,6 @@ class PredictionJob:
             if settings.ids == "source":
                 logger.notice(f"--ids source has no effect: {reason}")
             return None
-        defaults = self.predictor.config.defaults
-        has_columns = self.predictor.task.spec.opener or has_default(defaults, "coordinate_columns")
-        if not (has_columns or out.suffix in (HDF5, NETCDF, NPZ)):  # programs may count columns
-            origins = msgspec.structs.replace(origins, sample_coordinates={})
         sources = SourceColumns.of(
             origins,
             self.predictor.task,
@@ -322,13 +317,7 @@ class PredictionJob:
             is_netcdf=out.suffix == NETCDF,
             references=work.references,
         )
-        names_axes = has_default(defaults, "named_output_axes")
-        return replace(
-            sources,
-            keeps_axis_names=not names_axes,
-            links_coordinates=bool(has_columns),
-            moving=work.moving_coordinates,
-        )
+        return replace(sources, moving=work.moving_coordinates)
 
     def _conclude(
         self,
@@ -440,7 +429,7 @@ class PredictionJob:
                     out,
                     layout.names,
                     class_names=layout.notes.class_names,
-                    ids=settings.ids or ("first" if predictor.trained_by_0_2 else ""),
+                    ids=settings.ids,
                     layout=replace(layout, value_names=self._name_values()),
                     **written,
                 )
@@ -449,8 +438,6 @@ class PredictionJob:
     def _name_values(self) -> list[str]:
         """Return names such as "lift" and "flux_2" for a regression's values, except on a grid."""
         spec = self.predictor.spec
-        if not has_default(self.predictor.config.defaults, "named_value_columns"):
-            return []
         if spec.task != "regression" or not all(map(count_table_columns, spec.target.fields)):
             return []
         labels = {column.name for column in list_columns(spec, spec.target.fields)}

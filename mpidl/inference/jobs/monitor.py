@@ -8,7 +8,6 @@ from pathlib import Path
 
 from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.compat import differences
 from mpidl.errors import ConfigError, DataError, SecurityError, outage_code
 from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
 from mpidl.fault.limits import start_watchdog
@@ -35,8 +34,7 @@ class JobMonitor:
         context = self._context
         folder = self._folder
         phases.enter("setup", 0)
-        if not differences.BATCH_WATCHDOG.is_restored:
-            start_watchdog("auto", None, context)
+        start_watchdog("auto", None, context)
         has_place = folder and context.on_root(
             retrying(folder.parent.is_dir), "checking --out", bool
         )

@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 
 from mpidl.backend import create_ops
 from mpidl.comm import launcher
-from mpidl.compat import differences
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.record import FileRecord, count_bytes, encode_id
 from mpidl.data.records.template import RecordTemplate, show_content
@@ -311,8 +310,6 @@ class RecordPrediction(RecordWork):
             predictor, lambda rows: self._run(self._prepare_rows(rows)), probed, wanted or ()
         )
         self.good_row = forms.good_row
-        if predictor.position.rank == 0 and (moved := forms.forms.keys() & files.keys[1:]):
-            differences.RECORD_FIELDS.warn(f"the output {min(moved)!r}")
         layout = self._begin_layout(
             self._choose_limits(), outputs=list(forms.forms), metrics=scored
         )

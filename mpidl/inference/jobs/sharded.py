@@ -22,7 +22,6 @@ from numpy.typing import NDArray
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
-from mpidl.compat.names import provide_former_names
 from mpidl.errors import DataError, outage_code
 from mpidl.files.threads import OptionalThread
 from mpidl.inference.jobs.counter import ChunkCounter
@@ -288,6 +287,3 @@ def _claim(
         inputs = wait()
         ahead = read_next() if work.prefetches else None
         yield _Claim(numbers, rows, inputs, len(rows))
-
-
-provide_former_names(__name__)

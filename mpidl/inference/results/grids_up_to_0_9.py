@@ -18,7 +18,6 @@ from mpidl.data.schema.grid import (
     NO_GRIDS,
     AxisLink,
     FieldGrid,
-    GridAxis,
     fit_grid,
     without_scalar_times,
 )
@@ -31,7 +30,6 @@ from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.grids.target_axes import link_target_axes
 from mpidl.errors import DataError
 from mpidl.task import FieldSpec, Task
-from mpidl.task.rollout import Rollout
 
 
 class GuessedGrids:
@@ -51,36 +49,6 @@ class GuessedGrids:
         spec = self._task.spec
         targets = [field.name for field in spec.target.fields]
         return link_target_axes(self._trained, [field.name for field in spec.features], targets)
-
-    def without_new_names(self, output: str, grid: FieldGrid) -> FieldGrid:
-        """Give axes the names of 0.8.0, which has numbered some. Their coordinates remain."""
-        if self._steps or isinstance(self._task, Rollout):
-            return grid
-        selected = {axis.picked_as for each in self._given.values() for axis in each.axes}
-        guessed = self.match_sizes(grid.shape, output.removeprefix("value_"))
-        if self._keeps_guess(output, grid, guessed):
-            return guessed
-        for number, axis in enumerate(guessed.axes):
-            is_selected = axis.picked_as and (guessed.along(number) or not grid.along(number))
-            if not axis.name or (axis.name in selected and not is_selected):
-                grid = grid.with_axis(number, GridAxis("", axis.size))
-        return grid
-
-    def _keeps_guess(self, output: str, grid: FieldGrid, guessed: FieldGrid) -> bool:
-        """Return whether nothing contradicts the axes that 0.8.0 has inferred from their sizes."""
-        spec = self._task.spec
-        if guessed.restoration or any(axis.meaning == "channel" for axis in guessed.axes):
-            return False
-        if spec.task == "classification":  # a class may name a node or a time
-            return output in ("probability", "raw")
-        if spec.task != "regression" or not all(grid.names) or grid.coordinates:
-            return False
-        if {*grid.names} & {*guessed.names} or not guessed.coordinates:
-            return False
-        return not any(
-            label.name in self._given or self._trained.get(label.name, NO_GRID).coordinates
-            for label in spec.target.fields
-        )
 
     def has_sizes_of_field(self, shape: Shape) -> bool:
         """Return whether an array has the sizes of some named axes, whatever its axes mean."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -28,7 +27,6 @@ SUM_BYTES = 1 << 30  # limit on the metric sums of all chunks
 ROWS = 1 << 20  # rows per read
 # Positions of the sample index, key and class name columns in a table
 IDS = ("last", "first", "none", "source")
-_BEFORE = "0.1.0"  # version string of the releases that put the index and key columns first
 BLOCK_BYTES, BLOCK_ROWS = 1 << 21, 1 << 14  # limits on the rows that are converted at a time
 
 
@@ -120,8 +118,7 @@ def export_predictions(
         class_names: Class names, which a table lists in addition to the class indices.
         seal_for: The recipients, see `choose_protection`.
         ids: Where a table has its index, id and class name columns: "first", "last" or "none". The
-            default is "last", or "first" if an old release started the prediction. "source" is
-            like "last"; the layout has the source columns.
+            default is "last". "source" is like "last"; the layout has the source columns.
         layout: Names the datasets that hold strings and ids.
 
     Raises:
@@ -145,7 +142,6 @@ def export_predictions(
 
     pieces: Iterable[bytes | memoryview]
     with hdf5.open_file(source) as file:
-        ids = ids or ("first" if _writer_version(file) == _BEFORE else "last")
         if path.suffix == NPZ:
             buffer = io.BytesIO()  # roughly bounded by `MAX_BYTES`
             _write_npz(buffer, arrange({name: file[name][...] for name in names}))
@@ -218,14 +214,6 @@ def write_result(
     finally:
         with suppress(OSError):
             partial.unlink(missing_ok=True)
-
-
-def _writer_version(file: Any) -> str:
-    """Return the version of mpidl that started a prediction, or "" if it is unknown."""
-    try:
-        return str(json.loads(file.attrs[ABOUT])["version"])
-    except (KeyError, TypeError, ValueError, RecursionError):
-        return ""
 
 
 def _class_columns(columns: Columns, class_names: Sequence[str]) -> Columns:

@@ -50,8 +50,6 @@ class SourceColumns:
         steps: The number of forecast steps in the arrays value_NAME; 0 if they have no such axis.
         ahead: The time steps between a model's last input and its target.
         interval: The length of such a step in training; 0 if it is unknown.
-        keeps_axis_names: Whether the dimensions that 0.8.0 has called NAME_axis_N keep that name.
-        links_coordinates: Whether coordinates of the samples suffice to name all dimensions.
         mappings: The dimensions and the grid mapping of each field of the data that has one.
         reserved: The names of other arrays, which the coordinates of the samples must avoid.
         moving: The coordinates of the grid that may differ between the samples.
@@ -64,8 +62,6 @@ class SourceColumns:
     steps: int = 0
     ahead: int = 0
     interval: float = 0.0
-    keeps_axis_names: bool = False
-    links_coordinates: bool = False
     mappings: tuple[tuple[frozenset[str], GridMapping], ...] = ()
     reserved: frozenset[str] = frozenset()
     moving: tuple[MovingCoordinate, ...] = ()
@@ -186,13 +182,9 @@ class SourceColumns:
         is_gridded = (
             any(g.names) or self.grids.guessed.has_sizes_of_field(g.shape) for g in grids.values()
         )
-        if self.is_netcdf or (coordinates and self.links_coordinates) or any(is_gridded):
+        if self.is_netcdf or coordinates or any(is_gridded):
             taken = {*file, *(name for grid in grids.values() for name in grid.names)}
             names += self._write_times(file, np.asarray(kept, np.int64), taken)
-            if self.keeps_axis_names:
-                grids = {
-                    name: self.grids.guessed.without_new_names(name, g) for name, g in grids.items()
-                }
             self._attach_dimensions(file, grids, names)
             for coordinate in self.moving:
                 _write_moving(file, coordinate, present, np.asarray(kept))

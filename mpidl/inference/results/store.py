@@ -91,7 +91,7 @@ class PredictionFile:
         self._is_netcdf = final.suffix == NETCDF
         self._context = context
         self._parts = PartFiles(self.path, context.rank)
-        self._needs_notes, self._has_new_options = True, False
+        self._needs_notes, self._has_new_metadata = True, False
         self._offsets: dict[str, int] = context.on_root(
             lambda: self._prepare(restart), f"preparing {final}", dict[str, int]
         )
@@ -162,7 +162,7 @@ class PredictionFile:
             ):
                 what = "the chunk boundaries of an interrupted prediction are damaged"
                 raise OtherPrediction(what, file=self.path, remedy="start again with --restart")
-            self._has_new_options |= not set(self.layout.source_names).issubset(file)
+            self._has_new_metadata |= not set(self.layout.source_names).issubset(file)
             return {name: self._offset(file, name) for name in self._shapes()}
 
     def _offset(self, file: Any, name: str) -> int:
@@ -311,7 +311,8 @@ class PredictionFile:
                 f"which {reason}"
             )
             return False
-        self._has_new_options = bool(other)
+        # Another version may have given the source columns and the dimensions other names.
+        self._has_new_metadata = bool(other) or not is_same_version
         if not is_same_version:
             logger.notice(
                 f"{self.path}: this prediction was begun by another version of mpidl; it "
@@ -517,7 +518,7 @@ class PredictionFile:
                 is_kept[chunk] = ~np.isin(np.arange(*layout.rows(chunk)), list(note.bad))
         copy = self.final.with_name(f"{self.final.name}.complete")
         has_strings = any(np.dtype(dtype).kind == "S" for _, dtype in layout.columns.values())
-        is_changed = self._has_new_options or (self._is_netcdf and has_strings)
+        is_changed = self._has_new_metadata or (self._is_netcdf and has_strings)
         try:
             if is_copied := any((layout.seal_for, layout.ragged, is_kept, is_changed)):
                 with (

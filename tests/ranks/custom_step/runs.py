@@ -14,6 +14,7 @@ from mpidl.nn.torch.device import PROCESSORS
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
 from tests.ranks.custom_step import modules
+from tests.support.data.lanes import lane_order
 
 SAMPLES, BATCH, EPOCHS = 18, 8, 2  # the last batch of an epoch leaves some ranks without samples
 STEPS = -(-SAMPLES // BATCH)
@@ -94,6 +95,6 @@ def global_batches():
     """Yield the sample indices of each step."""
     sampler = LaneSampler(SAMPLES, BATCH, seed=0, order="blocks")
     for epoch in range(EPOCHS):
-        lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
+        lanes = [lane_order(sampler, epoch, lane) for lane in range(BATCH)]
         for index in range(STEPS):
             yield [int(lane[index]) for lane in lanes if index < len(lane)]

@@ -16,6 +16,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
+from tests.support.data.lanes import lane_order
 
 LOSS_SEEDS = 20_000
 EPOCHS, RATE = 2, 0.05
@@ -200,7 +201,7 @@ def train_plainly(case):
     module = scope["Net"]()
     optimizer = torch.optim.SGD(module.parameters(), RATE)
     sampler = LaneSampler(case.samples, case.batch, seed=case.seed, shuffle=False, order="blocks")
-    lanes = [sampler.lane_order(0, lane) for lane in range(case.batch)]
+    lanes = [lane_order(sampler, 0, lane) for lane in range(case.batch)]
     batches = [[int(lane[n]) for lane in lanes if n < len(lane)] for n in range(sampler.steps)]
     for _ in range(EPOCHS):
         for x, y in torch.utils.data.DataLoader(scope["Samples"](), batch_sampler=batches):

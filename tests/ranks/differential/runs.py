@@ -11,6 +11,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
 from tests.ranks.differential import losses, modules, training
 from tests.ranks.differential.recipes import make_data, make_fields
+from tests.support.data.lanes import lane_order
 
 EPOCHS = 2
 
@@ -127,7 +128,7 @@ def _train_reference(recipe, trained):
         recipe.samples, recipe.batch, seed=recipe.seed, shuffle=recipe.shuffle, order="blocks"
     )
     for epoch in range(EPOCHS):
-        lanes = [sampler.lane_order(epoch, lane) for lane in range(recipe.batch)]
+        lanes = [lane_order(sampler, epoch, lane) for lane in range(recipe.batch)]
         for step in range(sampler.steps):
             rows = [int(lane[step]) for lane in lanes if step < len(lane)]
             optimizer.zero_grad()

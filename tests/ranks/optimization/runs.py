@@ -14,6 +14,7 @@ from mpidl.modeling.frozen import read_external
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
 from tests.ranks.optimization import models
+from tests.support.data.lanes import lane_order
 
 SAMPLES, BATCH, EPOCHS = 26, 8, 3  # the last batch of an epoch leaves some ranks without samples
 STEPS = -(-SAMPLES // BATCH)
@@ -102,7 +103,7 @@ def batches(inputs=X):
     sampler = LaneSampler(len(inputs), BATCH, seed=0, order="blocks")
     steps = -(-len(inputs) // BATCH)
     for epoch in range(EPOCHS):
-        lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
+        lanes = [lane_order(sampler, epoch, lane) for lane in range(BATCH)]
         for index in range(steps):
             rows = [int(lane[index]) for lane in lanes if index < len(lane)]
             yield epoch * steps + index, inputs[rows], Y[rows]

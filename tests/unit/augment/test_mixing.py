@@ -16,6 +16,7 @@ from mpidl.data import LaneSampler
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.errors import ConfigError, DataError
 from mpidl.options import Place
+from tests.support.data.lanes import lane_order
 from tests.support.raising import raises
 
 IMAGES = Samples((9, 7, 3), "image", "classes", (), classes=4)
@@ -124,7 +125,7 @@ def test_partners_are_the_next_of_their_lanes(
     sampler = LaneSampler(total, batch, seed=4, window=window)
     depth = sampler.depth
     for lane in range(batch):
-        order = sampler.lane_order(1, lane).tolist()
+        order = lane_order(sampler, 1, lane).tolist()
         for low in range(0, len(order), depth):
             drawn = order[low : low + depth]
             for place, sample in enumerate(drawn):

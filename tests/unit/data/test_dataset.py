@@ -24,6 +24,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.storage.reading import content_sha256
 from tests.support.data.damage import edit_manifest, flip_a_bit, reseal
+from tests.support.data.lanes import lane_order
 from tests.support.raising import raises
 
 FIXTURES = [HealthCheck.function_scoped_fixture]
@@ -246,7 +247,7 @@ def test_batches_are_the_samples_of_the_sampler(
         sampler = LaneSampler(50, 8, rank, size, window=window)
         loader = Loader(Reader(folder), sampler)
         for epoch, first in ((0, 3), (1, 0), (2, 5), (0, 0)):
-            orders = [sampler.lane_order(epoch, lane) for lane in sampler.lanes]
+            orders = [lane_order(sampler, epoch, lane) for lane in sampler.lanes]
             batches = loader.epoch(epoch, first)
             for step, batch in enumerate(batches, first):
                 wanted = [order[step] for order in orders if step < len(order)]

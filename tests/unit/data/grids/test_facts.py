@@ -127,7 +127,7 @@ def test_outputs_follow_the_stored_links(monkeypatch, capfd):
     command("shard a.nc --feature u --label v --out data")
     train("mlp", 'defaults = "0.10"', defaults=False)
     assert "lat follows lat of u" in "".join(capfd.readouterr())
-    for name in ("link_axes", "match_sizes", "describe_unknown_target", "without_new_names"):
+    for name in ("link_axes", "match_sizes", "describe_unknown_target"):
         monkeypatch.delattr(f"mpidl.inference.results.grids_up_to_0_9.GuessedGrids.{name}")
     save("b.nc", u=array.assign_coords(lat=array.lat + 1))
     np.testing.assert_array_equal(predict("b.nc").value.lat, array.lat + 1)

@@ -162,19 +162,15 @@ def test_outputs_have_the_targets_levels_and_the_new_region(name, levels):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("release", "dimension", "coordinate"),
-    [("0.8", "value_q_axis_3", "level_q"), ("0.9", "level", "level")],
-)
-def test_only_new_defaults_rename_a_numbered_dimension(release, dimension, coordinate):
+def test_a_dimension_that_only_the_target_has_keeps_its_name():
     surface = weather()[:, 0].drop_vars("level")
     save("a.nc", t=surface, q=weather())
     command("shard a.nc --feature t --label q --out data")
     model = "model.rank = 2; model.inputs = 1; model.outputs = 3"
-    train("net.py:Local", f'defaults = "{release}"; {model}', defaults=False)
+    train("net.py:Local", model)
     actual = predict(t=surface).value_q
-    assert actual.dims == ("sample", "lat", "lon", dimension)
-    assert actual[coordinate].values.tolist() == [500, 700, 850]
+    assert actual.dims == ("sample", "lat", "lon", "level")
+    assert actual.level.values.tolist() == [500, 700, 850]
 
 
 def test_forecasts_have_initial_and_valid_times():

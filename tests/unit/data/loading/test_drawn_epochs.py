@@ -20,6 +20,7 @@ from mpidl.data.loading.sequential import FileOrderSampler
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import DataError
+from tests.support.data.lanes import lane_order
 
 X = np.random.default_rng(0).normal(size=(61, 2)).astype("f4")
 KINDS = list(product(["lanes", "blocks", "uniform"], ["plain", "datasets", "classes"]))
@@ -92,7 +93,7 @@ def test_batches_depend_on_neither_ranks_nor_the_first_step(order, kind):
         batches = list_batches(sampler, epoch)
         check_counts(sampler, batches)
         lane = [batch[1] for batch in batches if len(batch) == sampler.global_batch]
-        assert sampler.lane_order(epoch, 1).tolist()[: len(lane)] == lane
+        assert lane_order(sampler, epoch, 1).tolist()[: len(lane)] == lane
         if kind == "plain" and not sampler.shuffle:
             assert lane == [sampler.samples // sampler.global_batch + n for n in range(len(lane))]
         first = rng.randrange(sampler.steps)

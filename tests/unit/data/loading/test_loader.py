@@ -8,6 +8,7 @@ import pytest
 
 from mpidl.data import LaneSampler, Loader, Reader, ShardWriter
 from mpidl.data.loading.sampler import sample_numbers
+from tests.support.data.lanes import lane_order
 
 X = np.random.default_rng(0).normal(size=(37, 3)).astype("f4")
 
@@ -45,7 +46,7 @@ def test_a_full_batch_has_the_order_that_its_epoch_draws(order):
     sampler = LaneSampler(len(X), len(X), 1, 3, order=order)
     for epoch in range(3):
         (window,) = sampler.windows(epoch)
-        drawn = [sampler.lane_order(epoch, lane)[0] for lane in sampler.lanes]
+        drawn = [lane_order(sampler, epoch, lane)[0] for lane in sampler.lanes]
         assert sample_numbers(window.pieces, window.rows[0]).tolist() == drawn
 
 

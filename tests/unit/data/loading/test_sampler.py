@@ -8,12 +8,13 @@ from hypothesis import strategies as st
 
 from mpidl.data.loading.sampler import LaneSampler, contiguous_batches
 from mpidl.errors import DataError
+from tests.support.data.lanes import lane_order
 from tests.support.raising import raises
 
 
 def sample_order(sampler: LaneSampler, epoch: int) -> list[np.ndarray]:
     """All batches of an epoch over all ranks, as arrays of sample numbers."""
-    orders = [sampler.lane_order(epoch, lane) for lane in range(sampler.global_batch)]
+    orders = [lane_order(sampler, epoch, lane) for lane in range(sampler.global_batch)]
     return [
         np.array([order[step] for order in orders if step < len(order)])
         for step in range(sampler.steps)
@@ -91,7 +92,7 @@ def test_epochs_and_seeds_differ() -> None:
 def test_the_shuffle_is_uniform_within_a_lane() -> None:
     counts = np.zeros((8, 8))
     for epoch in range(2000):
-        counts[np.arange(8), LaneSampler(16, 2).lane_order(epoch, 0)] += 1
+        counts[np.arange(8), lane_order(LaneSampler(16, 2), epoch, 0)] += 1
     expected = 2000 / 8
     chi_square = ((counts - expected) ** 2 / expected).sum()
     assert chi_square < 49 + 6 * np.sqrt(2 * 49)

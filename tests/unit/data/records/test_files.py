@@ -185,23 +185,19 @@ def test_no_text_is_dropped_for_its_content(tmp_path, seed):
 
 
 @pytest.mark.parametrize(
-    ("content", "release", "count", "option"),
+    ("content", "count", "option"),
     [
-        ("0,1\n0.5,2\n3,4\n", "", 2, ""),
-        ("0,1\ngood,2\nbad,4\n", "", 2, ""),
-        ("0\ngood\nbad\n", "", 2, ""),
-        ("0,1\n1,0\n3,4\n", "", 3, "--header"),
-        ("400,410\n0.5,0.2\n0.3,0.4\n", "", 3, "--header"),
-        ("400,410\n0.5,0.2\n0.3,0.4\n", "0.5.0", 2, ""),
-        ("text,n\na,1\nb,2\nTotal,3\n", "", 2, "--skip-footer 0"),
-        ("text,n\na,1\nb,2\nTotal,3\n", "0.5.0", 3, ""),
-        ("text,n\na,4\n" + "b,3\n" * 40 + "Average,3\n", "", 42, "--skip-footer 1"),
-        ("text\na\ntext\nb\n", "0.6.0", 2, ""),
-        ("text\na\n\ufefftext\nb\n", "", 2, ""),
+        ("0,1\n0.5,2\n3,4\n", 2, ""),
+        ("0,1\ngood,2\nbad,4\n", 2, ""),
+        ("0\ngood\nbad\n", 2, ""),
+        ("0,1\n1,0\n3,4\n", 3, "--header"),
+        ("400,410\n0.5,0.2\n0.3,0.4\n", 3, "--header"),
+        ("text,n\na,1\nb,2\nTotal,3\n", 2, "--skip-footer 0"),
+        ("text,n\na,4\n" + "b,3\n" * 40 + "Average,3\n", 42, "--skip-footer 1"),
+        ("text\na\n\ufefftext\nb\n", 2, ""),
     ],
 )
-def test_doubtful_rows_get_a_warning(tmp_path, monkeypatch, content, release, count, option):
-    monkeypatch.setenv("MPIDL_COMPAT", release)
+def test_doubtful_rows_get_a_warning(tmp_path, content, count, option):
     (path := tmp_path / "a.csv").write_text(content)
     with RecordFiles([path]).scan() as files:
         warnings = "".join(note for note in files.notes() if isinstance(note, WarningText))

@@ -94,22 +94,18 @@ PLAIN = ["label", "probability_0", "probability_1", "probability_2"]
 
 
 @pytest.mark.parametrize(
-    ("version", "ids", "header"),
+    ("ids", "header"),
     [
-        ("0.3.0", "", [*PLAIN, "class", "sample"]),
-        ("0.3.0", "none", PLAIN),
-        ("0.3.0", "first", ["sample", "label", "class", *PLAIN[1:]]),
-        ("0.1.0", "", ["sample", "label", "class", *PLAIN[1:]]),  # as that one has begun it
-        ("0.1.0", "last", [*PLAIN, "class", "sample"]),
+        ("", [*PLAIN, "class", "sample"]),
+        ("none", PLAIN),
+        ("first", ["sample", "label", "class", *PLAIN[1:]]),
+        ("last", [*PLAIN, "class", "sample"]),
     ],
 )
-def test_programs_that_read_by_position_get_what_they_got(
-    tmp_path: Path, version: str, ids: str, header: list[str]
-) -> None:
+def test_ids_selects_the_order_of_the_columns(tmp_path: Path, ids: str, header: list[str]) -> None:
     given = source(tmp_path)
     with open_file(given, "a") as file:
         file["sample"] = np.arange(3)
-        file.attrs["prediction"] = f'{{"version": "{version}"}}'
         names = ["sample", "label", "probability"]
     export_predictions(
         given, tmp_path / "p.csv", names, overwrite=False, class_names="abc", ids=ids

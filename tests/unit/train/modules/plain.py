@@ -5,6 +5,7 @@ import torch
 
 from mpidl import checkpoint as ckpt
 from mpidl.data import LaneSampler
+from tests.support.data.lanes import lane_order
 from tests.unit.train.modules import losses
 from tests.unit.train.modules.runs import store, train
 
@@ -55,7 +56,7 @@ def train_plainly(name):
     optimizer = torch.optim.SGD(named.values(), RATE, momentum=0.9, weight_decay=DECAY)
     sampler = LaneSampler(SAMPLES, BATCH, seed=0, order="blocks")
     for epoch in range(EPOCHS):
-        lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
+        lanes = [lane_order(sampler, epoch, lane) for lane in range(BATCH)]
         for step in range(sampler.steps):
             optimizer.zero_grad()
             rows = [int(lane[step]) for lane in lanes if step < len(lane)]
