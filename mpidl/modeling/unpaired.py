@@ -97,7 +97,7 @@ def _is_cross_entropy(config: Config, task: Task, model: Model, packed: PackedOu
         gradients.append(ops.to_host(trial(rows, ops.to_device(targets), PROBE_SAMPLES).gradient))
 
     loss = cast("TorchLoss", build_chosen_loss(config.loss, task, model.ops))
-    loss.packed, loss.chooses_form = packed, True
+    loss.packed, loss.prefers_stored_form = packed, True
     try:
         loss.try_on(call)
     except ConfigError:  # the run's own trial reports a faulty loss

@@ -186,7 +186,7 @@ def _build_loss(
         example = getattr(model.layers[0], "example_outputs", None)
         torch_loss = cast("TorchLoss", loss) if has_own_loss(config.loss) else None
         if torch_loss and task.spec.task in PACKING_TASKS:
-            torch_loss.chooses_form = True
+            torch_loss.prefers_stored_form = True
         try_loss(loss, task, shape, reader.fields, samples, example)
     if torch_loss:
         task.spec = inputs.spec = record_loss_trial(task.spec, torch_loss)

@@ -22,7 +22,7 @@ from mpidl.messages import list_names
 from mpidl.nn.frozen import LOSS
 from mpidl.nn.layer import Backward, Layer, Runtime, ShapePreserving
 from mpidl.nn.losses.base import Loss, LossResult, squeeze
-from mpidl.nn.module_interface import OR_STEP, PackedOutputs, TargetForm
+from mpidl.nn.module_interface import OR_STEP, PackedOutputs, TargetForm, format_batch_shape
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
@@ -36,10 +36,13 @@ from mpidl.nn.torch.step.terms import SUM, TorchReductions, divide_or_zero, to_n
 from mpidl.nn.torch.target_forms import (
     BroadcastWatcher,
     FormTrial,
+    add_unusual_forms,
     apply_form,
     choose_form,
+    choose_trial_batch,
+    describe_broadcast,
     describe_chosen_form,
-    doubt_form,
+    form_of,
     list_forms,
 )
 from mpidl.nn.torch.tensors import contiguous_copy, to_array, to_tensor, transpose_series
@@ -77,11 +80,12 @@ class TorchLoss(Loss, PythonState):
     Attributes:
         trained: The trainable parameters of a loss that is a module, by name.
         ignored_outputs: The positions of the packed outputs that had no effect in the trial.
-        chooses_form: Whether the trial may change `target_form`.
+        prefers_stored_form: Whether the trial starts with the targets of a DataLoader. Otherwise,
+            floats have the shape of the outputs unless the loss then broadcasts them.
         target_form: See `InputSpec`.
         has_column_targets: Whether the stored targets (n,) were given as (n, 1).
         form_note: States the shapes, if the trial has set `target_form`.
-        form_warning: Not empty if the loss seems to be written for another form.
+        form_warning: Not empty if the loss broadcasts its targets in every form.
     """
 
     targets = "values"  # unused: any kind of targets is accepted
@@ -89,7 +93,7 @@ class TorchLoss(Loss, PythonState):
     is_own = True
     transposes_series = False  # see `Arguments`
     packed: PackedOutputs | None = None
-    chooses_form = False
+    prefers_stored_form = False
     target_form: TargetForm | None = None
     has_column_targets = False
     form_note = ""
@@ -140,7 +144,7 @@ class TorchLoss(Loss, PythonState):
         trial._is_trial, trial.has_weights = True, self.has_weights
         trial.transposes_series = self.transposes_series
         trial.packed = self.packed
-        trial.chooses_form = self.chooses_form
+        trial.prefers_stored_form = self.prefers_stored_form
         trial.has_column_targets = self.has_column_targets
         try:
             call(trial)
@@ -308,7 +312,7 @@ class TorchLoss(Loss, PythonState):
         return _Reduced(value, count / self._unit, count / self._unit)
 
     def _examine_forms(self, x: Tensor, targets: Array, outputs: Shape) -> None:
-        """Choose `target_form` if `chooses_form` is set, and examine the loss with it."""
+        """Choose `target_form` if the targets have several plausible ones, and examine the loss."""
         self.target_form = None
         stored = to_tensor(targets, self._device)
         prediction, oriented = self._orient(x, stored)
@@ -317,61 +321,93 @@ class TorchLoss(Loss, PythonState):
             shape = (len(x), *packed.structure.shapes[packed.index or 0])
         may_cast = bool(packed and (packed.link or packed.index is None))
         forms = list_forms(oriented, shape, may_cast=may_cast, is_column=self.has_column_targets)
-        if not self.chooses_form or len(forms) == 1:
-            self._examine(x, to_tensor(self.shape_targets(targets, outputs), self._device))
-            return
-        self.target_form = forms[0]
-        if trials := self._try_forms(x, stored, forms):
+        if not self.prefers_stored_form or len(forms) == 1:
+            shaped = to_tensor(self.shape_targets(targets, outputs), self._device)
+            with warnings.catch_warnings(action="ignore"):  # PyTorch's, of the wrong form
+                if not self._examine(x, shaped):
+                    return
+            forms = [form_of(self._orient(x, shaped)[1].shape)]
+        sizes = [shape[1:], oriented.shape[1:], *(packed.structure.shapes if packed else ())]
+        rows = choose_trial_batch(stored, sizes)
+        batch = x.detach()[rows].requires_grad_(), stored[rows]
+        trials = self._try_forms(*batch, forms)
+        if trials and all(trial.broadcasts for trial in trials):
+            trials += self._try_forms(*batch, add_unusual_forms(forms, oriented)[len(forms) :])
+        self.target_form = forms[0]  # if all forms fail, `_examine` reports the error of this one
+        if trials:
             chosen = choose_form(trials)
+            if chosen is None:
+                raise self._reject_forms(trials)
             self.target_form = chosen.form
-            self.form_warning = doubt_form(chosen, trials)
-            self.form_note = describe_chosen_form(chosen, trials, forms[0].shape_of(oriented.shape))
+            self.form_warning = describe_broadcast(chosen)
+            self.form_note = describe_chosen_form(chosen, trials, forms[0], oriented.shape)
         self._examine(x, stored)
+
+    def _reject_forms(self, trials: Sequence[FormTrial]) -> ConfigError:
+        shapes = " and ".join(format_batch_shape(trial.shape[1:]) for trial in trials[:2])
+        sizes = ", ".join(map(str, (-1, *trials[0].shape[1:])))
+        return self._rejected(
+            f"the shape of the targets is ambiguous: parts of the loss are written for {shapes}, "
+            "and each shape makes another part pair the wrong samples",
+            f"begin the loss with a reshape, such as targets = targets.reshape({sizes}), and write "
+            "all parts for that shape",
+        )
 
     def _try_forms(self, x: Tensor, targets: Tensor, forms: list[TargetForm]) -> list[FormTrial]:
         """Return the trial of each form on which the loss does not fail."""
-        trials, current = [], self.target_form
-        stored = self._orient(x, targets)[1].shape
+        trials = []
         for form in forms:
             self.target_form = form
-            self._attributes.restore((), self._stored)
-            watcher = BroadcastWatcher(len(x))
             try:
                 with warnings.catch_warnings(action="ignore"):  # PyTorch's, of the wrong form
-                    with self._user_code(x, targets), watcher:
-                        value, factor, _ = self._reduce(x, targets)
-                    is_mean = not (watcher.has_seen or self.differs_in_parts(x, targets))
-                    number = float((value * factor).detach())
-                    ignores_targets = self._compute_with_equal_targets(x, targets) == number
+                    trials.append(self._try_form(x, targets, form))
             except ConfigError as error:
                 if failures.concerns_strides(error) and not self._is_contiguous:
                     raise
-                continue
-            findings = watcher.has_seen, is_mean, form is forms[0], ignores_targets
-            trials.append(FormTrial(form, form.shape_of(stored), number, *findings))
         self._attributes.restore((), self._stored)
-        self.target_form = current
         return trials
 
-    def _compute_with_equal_targets(self, x: Tensor, targets: Tensor) -> float | None:
-        """Return the loss if all samples have the first one's targets; None if it then fails."""
-        equal = targets[:1].expand_as(targets).contiguous()
-        self._attributes.restore((), self._stored)
+    def _try_form(self, x: Tensor, targets: Tensor, form: TargetForm) -> FormTrial:
+        with BroadcastWatcher(x, targets) as watcher:
+            value = self._compute_number(x, targets)
+        equal = rotated = math.nan
         with suppress(ConfigError):
-            with self._user_code(x, equal):
-                value, factor, _ = self._reduce(x, equal)
-            return float((value * factor).detach())
-        return None
+            rotated = self._compute_number(x, targets.roll(1, 0))
+            equal = self._compute_number(x, targets[:1].expand_as(targets).contiguous())
+        broadcasts = frozenset(watcher.broadcasts)
+        # TorchScript hides its operations, but a broadcast makes the targets' order irrelevant.
+        if (
+            not watcher.has_combined
+            and equal != value
+            and math.isclose(rotated, value, rel_tol=1e-6)
+        ):
+            broadcasts = frozenset({0})
+        return FormTrial(
+            form,
+            shape=form.shape_of(self._orient(x, targets)[1].shape),
+            value=value,
+            broadcasts=broadcasts,
+            idle_pairs=frozenset(watcher.idle_pairs),
+            is_mean=not (broadcasts or self.differs_in_parts(x, targets)),
+            ignores_targets=equal == value == rotated,
+        )
+
+    def _compute_number(self, x: Tensor, targets: Tensor) -> float:
+        """Return the loss of a batch, computed from the initial attributes of the loss."""
+        self._attributes.restore((), self._stored)
+        with self._user_code(x, targets):
+            value, factor, _ = self._reduce(x, targets)
+        return float((value * factor).detach())
 
     def _examine(self, x: Any, targets: Any) -> bool:
         """Measure the loss's count per sample, and test whether micro-batching changes the loss.
 
         Returns:
-            Whether `BroadcastWatcher` has found a sign of the wrong form of the targets.
+            Whether the loss broadcasts outputs against targets.
         """
         self._nodes = []
         with self._user_code(x, targets):
-            with BroadcastWatcher(len(x)) as watcher:
+            with BroadcastWatcher(x, targets) as watcher:
                 value, _, count = self._reduce(x, targets)
             self._reject_other_parameters(value)
         if used := set(graph_nodes([value])):
@@ -379,7 +415,7 @@ class TorchLoss(Loss, PythonState):
         self._unit = count / len(x) if count and count is not SUM else 1.0
         self.depends_on_split = self.differs_in_parts(x, targets)
         self._intercepts = count is not None or self.depends_on_split
-        return bool(watcher.has_seen or watcher.has_sorted_column)
+        return bool(watcher.broadcasts)
 
     def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float = 1e-3) -> bool:
         """Return whether splitting this batch into micro-batches changes the loss or its gradient.

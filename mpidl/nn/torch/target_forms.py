@@ -7,32 +7,53 @@ only the mean. So a loss is tried with each form, on the batch of its trial.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from itertools import combinations
+from typing import Literal, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
 
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.module_interface import TargetForm, format_batch_shape
 from mpidl.nn.specs import Shape
+from mpidl.patches.private import tree_leaves
+
+# The arguments of the loss from which a tensor was computed
+Origin: TypeAlias = frozenset[Literal["outputs", "targets"]]
+OUTPUTS: Origin = frozenset({"outputs"})
+TARGETS: Origin = frozenset({"targets"})
+# Besides the losses, these functions broadcast without returning the broadcast shape.
+HIDDEN_BROADCASTS = {
+    *("broadcast_tensors", "cosine_similarity", "dist", "kl_div", "linalg_vecdot"),
+    *("masked_select", "pairwise_distance"),
+}
+COMPARISONS = {"sub", "subtract", "eq", "ne", "lt", "le", "gt", "ge"}
 
 
 class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
-    """Notices an operation that pairs each sample's output with the targets of all samples.
+    """Follows the outputs and the targets through a loss, and notices signs of a wrong form.
+
+    It numbers the operations on two or more such tensors, so that the findings for different forms
+    can be compared. Pairs among outputs or among targets, as in a ranking loss, are no finding.
 
     Attributes:
-        has_seen: Whether there was such an operation.
-        has_sorted_column: Whether (n, 1) values were sorted along their last axis, in vain.
+        broadcasts: The operations that pair each sample's output with the targets of all samples.
+        idle_pairs: The operations that compare targets with themselves, as `y - y.T` does for (n,).
+        has_combined: Whether any operation has combined outputs with targets.
     """
 
-    has_seen = False
-    has_sorted_column = False
-
-    def __init__(self, samples: int) -> None:
+    def __init__(self, outputs: Tensor, targets: Tensor) -> None:
         super().__init__()
-        self._samples = samples
+        self.broadcasts: set[int] = set()
+        self.idle_pairs: set[int] = set()
+        self.has_combined = False
+        self._operations = 0
+        self._origins = WeakIdKeyDictionary()
+        self._origins[outputs] = OUTPUTS
+        self._origins[targets] = TARGETS
 
     def __torch_function__(
         self,
@@ -42,16 +63,52 @@ class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
         kwargs: Mapping[str, object] | None = None,
     ) -> object:
         result = func(*args, **(kwargs or {}))
-        pair = [each for each in args[:2] if isinstance(each, Tensor)]
-        if len(pair) == 2 and pair[0].requires_grad != pair[1].requires_grad:
-            short, long = sorted((tuple(each.shape) for each in pair), key=len)
-            if short[:1] == (self._samples,) and long == (self._samples, 1, *short[1:]):
-                is_square = getattr(result, "shape", ())[:2] == (self._samples, self._samples)
-                self.has_seen |= is_square or getattr(func, "__name__", "").endswith("_loss")
-        if pair and getattr(func, "__name__", "") in ("sort", "argsort"):
-            axis = (kwargs or {}).get("dim", args[1] if len(args) > 1 else -1)
-            self.has_sorted_column |= pair[0].shape == (self._samples, 1) and axis != 0
+        name = getattr(func, "__name__", "").strip("_")
+        arguments = tree_leaves([args, kwargs])
+        if name.startswith("new_"):
+            arguments = arguments[1:]  # `self` gives only the dtype and the device
+        elif name == "to" or name.endswith("_as"):
+            arguments = arguments[:1]  # the other tensor is only a template
+        operands = [
+            each for each in arguments if isinstance(each, Tensor) and each in self._origins
+        ]
+        if len(operands) > 1:
+            self._inspect(name, operands, getattr(result, "shape", ()))
+        if operands:
+            origin = frozenset().union(*(self._origins[each] for each in operands))
+            for tensor in tree_leaves(result):
+                if isinstance(tensor, Tensor):
+                    self._origins[tensor] = origin
         return result
+
+    def _inspect(self, name: str, operands: Sequence[Tensor], result: Shape) -> None:
+        self._operations += 1
+        for first, second in combinations(operands, 2):
+            if self._origins[first] != self._origins[second]:
+                self.has_combined = True
+                if _pairs_all_samples(name, first.shape, second.shape, result):
+                    self.broadcasts.add(self._operations)
+            elif self._origins[first] == TARGETS and name in COMPARISONS:
+                is_same = first.device == second.device and first.equal(second)
+                if is_same:
+                    self.idle_pairs.add(self._operations)
+
+
+def _pairs_all_samples(name: str, first: Shape, second: Shape, result: Shape) -> bool:
+    """Return whether an operation crosses the batch axes of two operands, as in (n, 1) - (n,)."""
+    if name == "getitem":  # as in outputs[range(n), y] for y of shape (n, 1)
+        return len(second) == 2 and result == first[:1] * 2 != first
+    try:
+        shape = torch.broadcast_shapes(first, second)
+    except (RuntimeError, ValueError):
+        return False
+    if shape != result and not name.endswith("_loss") and name not in HIDDEN_BROADCASTS:
+        return False
+    aligned = [(1,) * (len(shape) - len(each)) + tuple(each) for each in (first, second)]
+    if shape in aligned:  # only one is repeated, as the targets of a quantile loss are
+        return False
+    leading = [next(axis for axis, size in enumerate(each) if size != 1) for each in aligned]
+    return leading[0] != leading[1] and shape[leading[0]] == shape[leading[1]]
 
 
 class FormTrial(NamedTuple):
@@ -59,31 +116,45 @@ class FormTrial(NamedTuple):
 
     Attributes:
         shape: The shape of the batch of targets.
-        broadcasts: The finding of `BroadcastWatcher`.
+        broadcasts: See `BroadcastWatcher`.
+        idle_pairs: See `BroadcastWatcher`.
         is_mean: Whether the loss is a mean over the samples, and does not broadcast.
-        is_given: Whether a DataLoader would give this form.
-        ignores_targets: Whether other targets give the same loss, as (n,) do in `y - y.T`.
+        ignores_targets: Whether other targets give the same loss.
     """
 
     form: TargetForm
     shape: Shape
     value: float
-    broadcasts: bool
+    broadcasts: frozenset[int]
+    idle_pairs: frozenset[int]
     is_mean: bool
-    is_given: bool
     ignores_targets: bool
+
+    def is_as_sound_as(self, other: FormTrial) -> bool:
+        """Return whether each sign of a wrong form also appears with the other form."""
+        return self.broadcasts <= other.broadcasts and self.idle_pairs <= other.idle_pairs
 
     def differs_from(self, other: FormTrial) -> bool:
         """Return whether the loss has another value with this form, and does not broadcast."""
         return not (self.broadcasts or math.isclose(self.value, other.value, rel_tol=1e-5))
 
     def repairs(self, other: FormTrial) -> bool:
-        """Return whether this form makes a mean of a loss that is none with the other form.
+        """Return whether a further axis makes a mean of a loss that is none with the other form."""
+        return self.is_mean and not other.is_mean and len(self.shape) > len(other.shape)
 
-        Removing an axis proves less: it also turns the pairs of `y - y.T` into zeros.
-        """
-        is_evident = other.broadcasts or len(self.shape) > len(other.shape)
-        return self.is_mean and not other.is_mean and is_evident
+
+def choose_trial_batch(targets: Tensor, shapes: Sequence[Shape]) -> list[int]:
+    """Return the rows of a batch in which a wrong form cannot go unnoticed by coincidence.
+
+    Args:
+        shapes: The shapes of a sample's outputs and targets.
+    """
+    count = max(2, len(targets))
+    if targets[0].numel() == 1:
+        count *= 2  # a mask then never selects a single sample, which cannot be broadcast
+    while any(count in shape for shape in shapes):  # no other axis may fit the batch axis
+        count += 1
+    return [row % len(targets) for row in range(count)]
 
 
 def list_forms(
@@ -98,17 +169,39 @@ def list_forms(
     """
     stored = tuple(targets.shape)
     axes: list[tuple[int, ...] | None] = [(1,) if is_column else None]
-    # These floats have been permuted, so only a single channel leaves their order certain.
-    is_permuted = targets.is_floating_point() and len(stored) > 3 and stored[1] > 1
     if not squeeze(stored[1:]):
         axes += [(), (1,)]
-    if squeeze(prediction[1:]) == squeeze(stored[1:]) and not is_permuted:
-        axes += [tuple(axis for axis in range(1, len(prediction)) if prediction[axis] == 1), ()]
+    if squeeze(prediction[1:]) == squeeze(stored[1:]) and not _is_permuted(targets):
+        axes += [form_of(prediction).unit_axes, ()]
     casts = [False, True] if may_cast and not targets.is_floating_point() else [False]
-    forms: dict[tuple[Shape, bool], TargetForm] = {}
-    for form in (TargetForm(each, cast) for cast in casts for each in axes):
-        forms.setdefault((form.shape_of(stored), form.as_floats), form)
-    return list(forms.values())
+    return _drop_repeats([TargetForm(each, cast) for cast in casts for each in axes], stored)
+
+
+def add_unusual_forms(forms: Sequence[TargetForm], targets: Tensor) -> list[TargetForm]:
+    """Return `forms`, followed by those that a loss needs which slices or reshapes its outputs."""
+    stored = tuple(targets.shape)
+    if _is_permuted(targets):
+        return list(forms)
+    axes = [(), (1,), (1 + len(squeeze(stored[1:])),), (1, 2)]
+    added = [TargetForm(each, form.as_floats) for form in forms for each in axes]
+    return _drop_repeats([*forms, *added], stored)
+
+
+def form_of(shape: Shape) -> TargetForm:
+    """Return the form of a batch with this shape."""
+    return TargetForm(tuple(axis for axis in range(1, len(shape)) if shape[axis] == 1))
+
+
+def _is_permuted(targets: Tensor) -> bool:
+    """Return whether several channels have been moved, so that a reshape could mix the values."""
+    return bool(targets.is_floating_point() and targets.dim() > 3 and targets.shape[1] > 1)
+
+
+def _drop_repeats(forms: Sequence[TargetForm], stored: Shape) -> list[TargetForm]:
+    unique: dict[tuple[Shape, bool], TargetForm] = {}
+    for form in forms:
+        unique.setdefault((form.shape_of(stored), form.as_floats), form)
+    return list(unique.values())
 
 
 def apply_form(form: TargetForm, targets: Tensor, dtype: torch.dtype) -> Tensor:
@@ -117,21 +210,26 @@ def apply_form(form: TargetForm, targets: Tensor, dtype: torch.dtype) -> Tensor:
     return targets.to(dtype) if form.as_floats else targets
 
 
-def choose_form(trials: Sequence[FormTrial]) -> FormTrial:
-    """Return the first form that works, unless a later one repairs it."""
+def choose_form(trials: Sequence[FormTrial]) -> FormTrial | None:
+    """Return the first form without an avoidable sign of a wrong one; None if each has one."""
     trials = [trial for trial in trials if not trial.ignores_targets] or trials
-    return next((trial for trial in trials if trial.repairs(trials[0])), trials[0])
+    sound = [trial for trial in trials if all(map(trial.is_as_sound_as, trials))]
+    if not sound:
+        return None
+    return next((trial for trial in sound if trial.repairs(sound[0])), sound[0])
 
 
-def describe_chosen_form(chosen: FormTrial, trials: Sequence[FormTrial], given: Shape) -> str:
-    """Return a note on the form that a loss gets, given the shape from a DataLoader."""
+def describe_chosen_form(
+    chosen: FormTrial, trials: Sequence[FormTrial], given: TargetForm, stored: Shape
+) -> str:
+    """Return a note on the form that a loss gets, given the form from a DataLoader."""
     text = f"the loss gets targets of shape {format_batch_shape(chosen.shape[1:])}"
-    if not chosen.is_given:
+    if chosen.form != given:
         text += " as floats" if chosen.form.as_floats else ""
-        problem = "fails"
-        if trials[0].is_given:
-            problem = "ignores them" if trials[0].ignores_targets else "is no mean over samples"
-        return f"{text}, because it {problem} with the stored {format_batch_shape(given[1:])}"
+        shape = format_batch_shape(given.shape_of(stored)[1:])
+        return (
+            f"{text}, because it {_name_problem(chosen, trials[0], given)} with the stored {shape}"
+        )
     text += ", as from a DataLoader"
     others = [trial for trial in trials if trial.differs_from(chosen)]
     if others and not chosen.is_mean:
@@ -139,30 +237,22 @@ def describe_chosen_form(chosen: FormTrial, trials: Sequence[FormTrial], given: 
     return text
 
 
-def doubt_form(used: FormTrial, trials: Iterable[FormTrial]) -> str:
-    """Return a warning if the loss seems to be written for another form, or else ""."""
-    if used.is_mean and not used.ignores_targets:
+def _name_problem(chosen: FormTrial, first: FormTrial, given: TargetForm) -> str:
+    if first.form != given:
+        return "fails"
+    if first.broadcasts - chosen.broadcasts:
+        return "broadcasts them"
+    if first.idle_pairs - chosen.idle_pairs:
+        return "compares them with themselves"
+    return "ignores them" if first.ignores_targets else "is no mean over samples"
+
+
+def describe_broadcast(chosen: FormTrial) -> str:
+    """Return a warning if the loss broadcasts although it has its best form, or else ""."""
+    if not chosen.broadcasts:
         return ""
-    is_evident = used.broadcasts or used.ignores_targets
-    others = [
-        trial
-        for trial in trials
-        if trial.differs_from(used)
-        and not trial.ignores_targets
-        and (is_evident or trial.repairs(used) or trial.is_given)
-    ]
-    if not others:
-        return ""
-    other = choose_form(others)
-    sizes = ", ".join(map(str, (-1, *other.shape[1:])))
-    remedy = f"begin the loss with targets = targets.reshape({sizes})"
-    effect = "computes another value with each"
-    if used.ignores_targets:
-        effect = "does not depend on their values"
-    elif used.broadcasts or other.is_mean:
-        effect = "broadcasts them, and so compares each output with the targets of all samples"
     return (
-        f"the loss gets targets of shape {format_batch_shape(used.shape[1:])}, but seems to be "
-        f"written for {format_batch_shape(other.shape[1:])}: it {effect}\n"
-        f"  what to do: {remedy}"
+        f"the loss broadcasts its targets of shape {format_batch_shape(chosen.shape[1:])}, and no "
+        "other shape avoids that: it compares each output with all targets of its micro-batch\n"
+        "  what to do: unless that is intended, give both the same shape where they are combined"
     )

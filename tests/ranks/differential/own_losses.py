@@ -1,6 +1,6 @@
 """Draws modules with their own losses, and trains each as a run and in a plain DataLoader loop.
 
-A case is the source of one file. Only `train_run` needs mpidl, and only what 0.13.0 has too.
+A case is the source of one file.
 """
 
 import random
@@ -212,7 +212,7 @@ def train_plainly(case):
     return module
 
 
-def train_run(case, context, folder, say, defaults="0.14"):
+def train_run(case, context, folder, say):
     """Return the predictor of the run's last checkpoint; on rank 0 only."""
     file, output = folder / f"case{case.seed}.py", folder / f"run-{case.seed}"
     context.on_root(lambda: file.write_text(case.write_source()), "writing the case", int)
@@ -224,7 +224,6 @@ def train_run(case, context, folder, say, defaults="0.14"):
         source = Source(len(x), lambda a, b: {name: each[a:b] for name, each in arrays.items()})
         write_dataset(source, folder / data, WriteOptions(1), context, lambda count: None)
     settings = {
-        "defaults": defaults,
         "data": {"train": data, "mean": 0.0, "std": 1.0, "shuffle": False},
         "model": {"name": f"{file}:Net"},
         "loss": {"name": f"{file}:loss"},

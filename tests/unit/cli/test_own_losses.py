@@ -52,13 +52,14 @@ COLUMNS = {"p": X[:, 0], "q": X[:, 1], "r": X[:, 2]}
 LABELS = {"sick": SICK, "time": X[:, 1] + 20}
 BCE = "F.binary_cross_entropy_with_logits(o, y)"
 BROADCASTING = "((o.squeeze(1) - y) ** 2).mean()"
+CHECK = "check run.toml --set train.micro_batches=2"
 
 
 @pytest.fixture
 def train(command):
-    def run(forward, loss, labels="time", options="", *, defaults="0.14", fails=False):
+    def run(forward, loss, labels="time", options="", *, fails=False):
         Path("net.py").write_text(NET.format(forward=forward, loss=loss))
-        Path("run.toml").write_text(f'defaults = "{defaults}"{SETTINGS}')
+        Path("run.toml").write_text(SETTINGS)
         if not Path("data").exists():
             columns = COLUMNS | {name: LABELS[name] for name in labels.split()}
             rows = np.column_stack(list(columns.values()))
@@ -103,23 +104,25 @@ def test_a_loss_gets_the_targets_of_a_data_loader_also_in_evaluation(train, comm
 
 
 @pytest.mark.parametrize(
-    ("loss", "why"), [("F.mse_loss(o, y)", "is no mean"), ("(o - y[:, :1]).abs().mean()", "fails")]
+    ("loss", "why"),
+    [
+        ("F.mse_loss(o, y)", "broadcasts them"),
+        ("(o - y).square().mean().sqrt()", "broadcasts them"),
+        ("(o - y[:, :1]).abs().mean()", "fails"),
+    ],
 )
-def test_a_loss_that_needs_an_axis_gets_it_with_the_former_result(train, loss, why):
+def test_a_loss_that_needs_an_axis_gets_it(train, loss, why):
     assert f"shape (n, 1), because it {why}" in train("self.a(x)", loss)
     result = call_plainly()
-    assert "the loss gets" not in train("self.a(x)", loss, defaults="0.13")
-    assert torch.equal(call_plainly(), result) and mpidl.Predictor("run").meta.version == 13
+    train("self.a(x)", loss.replace("y", "y.view(-1, 1)"))
+    assert torch.equal(call_plainly(), result)
 
 
-def test_earlier_defaults_keep_a_broadcast_and_its_remedy_works(train, command):
-    text = train("self.a(x)", BROADCASTING, "time", "--set train.micro_batches=2", defaults="0.13")
-    assert mpidl.Predictor("run").meta.version == 13
-    assert "shape (n, 1), but seems to be written for (n,)" in text and "one rank" not in text
-    assert "seems to be written for (n,)" in command("check run.toml")
-    assert "targets = targets.reshape(-1)" in text
-    text = train("self.a(x)", BROADCASTING.replace("y)", "y.reshape(-1))"), defaults="0.13")
-    assert "seems to be written" not in text and mpidl.load("run").metrics["r2"][-1] > 0.9
+def test_a_broadcast_that_no_shape_avoids_is_reported(train, command):
+    loss = BROADCASTING.replace("y)", "y.view(-1, 1))")
+    text = train("self.a(x)", loss, "time", "--set train.micro_batches=2")
+    assert "no other shape avoids that" in text and "one rank" not in text
+    assert "no other shape avoids that" in command(CHECK, fails=True)
 
 
 def pairwise(outputs, targets):
@@ -132,7 +135,7 @@ def test_fit_keeps_the_axis_of_a_column(tmp_path, label, store):
     x, y = torch.from_numpy(X), torch.from_numpy(LABELS[label][:, None])
     data = {"x": X, "y": y} if store is None else {"x": torch.utils.data.TensorDataset(x, y)}
     data |= {} if store is None else {"store": store}
-    options = {"loss": pairwise, "epochs": 1, "defaults": "0.14", "output": tmp_path / "run"}
+    options = {"loss": pairwise, "epochs": 1, "output": tmp_path / "run"}
     run = mpidl.fit(**data, model=torch.nn.Linear(3, 1), **options)
     spec = mpidl.Predictor(run.path).spec
     assert spec.target_form.shape_of((7, *spec.target.fields[0].shape)) == (7, 1)
@@ -142,7 +145,7 @@ def test_fit_keeps_the_axis_of_a_column(tmp_path, label, store):
 @pytest.mark.parametrize("link", ["logit", "probability"])
 def test_one_output_with_cross_entropy_is_a_classifier(train, command, link):
     if link == "logit":
-        text = train("self.a(x)", BCE, "sick", defaults="0.13")
+        text = train("self.a(x)", BCE, "sick")
         positive = call_plainly()[:, 0].sigmoid()
     else:
         text = train("self.a(x).sigmoid().squeeze(1)", "F.binary_cross_entropy(o, y)", "sick")
@@ -150,7 +153,7 @@ def test_one_output_with_cross_entropy_is_a_classifier(train, command, link):
     assert f"the {link} of class 1" in text and "warning" not in text.partition("epoch 1")[0]
     accuracy = np.mean((positive > 0.5).numpy() == SICK)
     assert mpidl.load("run").evaluate(X, SICK)["accuracy"] == pytest.approx(accuracy)
-    assert accuracy > 0.8 and mpidl.Predictor("run").meta.version == 14
+    assert accuracy > 0.8
     assert_all_routes_give(command, "probability", torch.stack([1 - positive, positive], 1))
     if shutil.which("cc"):
         assert "verified with" in command("export run net.c")
@@ -275,7 +278,7 @@ def test_a_module_without_a_run_writes_classes_on_request(command):
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_fit_trains_an_autoencoder_without_y(tmp_path, is_lazy):
     x = torch.utils.data.Subset(torch.from_numpy(X), range(len(X))) if is_lazy else X
-    options = {"epochs": 1, "defaults": "0.14", "output": tmp_path / "run", "store": not is_lazy}
+    options = {"epochs": 1, "output": tmp_path / "run", "store": not is_lazy}
     run = mpidl.fit(x, model=torch.nn.Linear(3, 3), loss="torch.nn:MSELoss", **options)
     assert run.predict(X) == pytest.approx(run.to_torch()(torch.from_numpy(X)).detach(), abs=1e-5)
     assert mpidl.Predictor(run.path).spec.task == "custom_loss"
@@ -285,18 +288,20 @@ PAIRWISE = "F.softplus((o.T - o) * torch.sign(y - y.T)).mean()"
 
 
 def test_a_pairwise_loss_keeps_the_axis_without_which_it_ignores_the_targets(train):
-    assert "seems to be written" not in train("self.a(x)", PAIRWISE, defaults="0.13")
-    result = call_plainly()
     assert "shape (n, 1)" in train("self.a(x)", PAIRWISE)
-    assert torch.equal(call_plainly(), result)
-    assert np.corrcoef(result[:, 0], LABELS["time"])[0, 1] > 0.9
+    assert np.corrcoef(call_plainly()[:, 0], LABELS["time"])[0, 1] > 0.9
 
 
-def test_earlier_defaults_try_other_shapes_only_after_a_sign_of_a_wrong_one(train, monkeypatch):
-    cox = "(torch.logcumsumexp(o[y.argsort()], 0) - o[y.argsort()]).mean()"
-    assert "seems to be written for (n,)" in train("self.a(x)", cox, defaults="0.13")
-    monkeypatch.delattr("mpidl.nn.torch.loss.TorchLoss._compute_with_equal_targets")
-    train("self.a(x)", "(o - y).square().mean().sqrt()", defaults="0.13")
+@pytest.mark.parametrize("outputs", ["o", "o.squeeze(1)"])
+def test_a_rollout_of_one_channel_does_not_broadcast(command, outputs):
+    np.savez("u.npz", u=np.random.default_rng(0).normal(size=(20, 4, 5, 1)).astype("f4"))
+    command("shard u.npz --frames 3 --out data")
+    forward, losses = "self.conv(x.expand(-1, 3, -1, -1))", []
+    for number, loss in enumerate((f"({outputs} - y).norm()", "(o - y.view_as(o)).norm()")):
+        Path(f"net{number}.py").write_text(NET.format(forward=forward, loss=loss))
+        options = {"model": f"net{number}.py:Net", "loss": f"net{number}.py:loss", "epochs": 1}
+        losses.append(mpidl.fit("data", validation="data", **options).metrics["loss"])
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
 
 
 @pytest.mark.parametrize("task", [{}, {"task": "rollout"}])
