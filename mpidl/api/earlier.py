@@ -18,8 +18,6 @@ from mpidl.api.settings import Tree, drop_checksums, merge_settings
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.settings import reject_hand_built
 from mpidl.comm.context import Context
-from mpidl.config.defaults import has_default
-from mpidl.data.schema.field import is_cut
 from mpidl.files.decoding import decode_tree
 from mpidl.task import InputSpec
 
@@ -44,18 +42,15 @@ class Earlier:
         self,
         wish: SampleOptions,
         storage: SampleStorage,
-        defaults: str | None,
         resources: ExitStack,
     ) -> tuple[SampleOptions, SampleStorage]:
         """Return options that keep the columns, the classes and the normalization of the model.
 
         Args:
-            defaults: The value that the call has passed.
             resources: Keeps the results of the function of --open.
         """
-        spec, former = self.spec, self._settings.get("defaults")
-        is_newest = has_default(defaults or former, "opener_everywhere")
-        reader = TuningReader(spec, is_newest, resources)
+        spec = self.spec
+        reader = TuningReader(spec, resources)
         known = {name: field.reference or {} for field in spec.features for name in field.columns}
         wish = replace(
             wish,
@@ -63,13 +58,11 @@ class Earlier:
             known=known or None,
             missing=wish.missing or bool(spec.missing),
             integers=any(field.dtype for field in spec.features),
-            uses_axes=expects_axes(spec, former),
+            uses_axes=expects_axes(spec),
             reader=reader.read,
         )
         kept = [(f.name, f.mean, f.std) for f in (*spec.features, *spec.target.fields)]
-        # A copy that 0.13.0 has stored lacks the plan, and the columns of windows.
-        has_windows = any(field.columns and is_cut(field) for field in spec.features)
-        purpose = repr(kept) + (" with its plan" if is_newest or has_windows else "")
+        purpose = f"{kept!r} with its plan"  # must not change: it names folders
         return wish, replace(storage, amend=reader.amend, purpose=purpose)
 
     def settings(self, given: Tree, fields: Container[str]) -> Tree:
@@ -94,8 +87,6 @@ class Earlier:
             tree["train"].pop("steps", None)
         if "micro_batches" in given.get("train", {}):
             tree["train"].pop("round_micro_batches", None)
-        elif "micro_batches" in tree["train"]:
-            tree["train"].setdefault("round_micro_batches", False)
         tree = merge_settings(tree, given)
         tree["model"]["weights"] = str(self._file.absolute())
         return tree

@@ -67,7 +67,7 @@ class Run:
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, defaults="0.14", verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
         >>> run.classes.tolist()
         ['high', 'low']
         >>> run.evaluate(x, y)["accuracy"]
@@ -476,7 +476,7 @@ def fit(
             validation: The validation set, in the same forms as `test`. It selects the best
             checkpoint. Defaults to 0.2 if `test` is not given either. A dataset folder is never
             split; its "validation" split is used if it has one.
-            defaults: The release whose recommended defaults apply, such as "0.14".
+            defaults: Has no effect.
             batch_size: Global batch size, summed over all ranks.
             seed: Random seed for weight initialization and shuffling.
             task: "classification", "regression", ... (default: inferred from the labels).
@@ -500,7 +500,7 @@ def fit(
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, defaults="0.14", verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
         >>> run.predict([[1.0], [-1.0]]).tolist()
         ['high', 'low']
     """
@@ -533,7 +533,7 @@ def load(path: Path | str) -> Run:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
         >>> options = {"optim": {"lr": 0.1}, "epochs": 5, "verbose": False}
-        >>> _ = mpidl.fit(x, y, output="runs/signs", defaults="0.14", **options)
+        >>> _ = mpidl.fit(x, y, output="runs/signs", **options)
         >>> mpidl.load("runs/signs").predict([[-1.0]]).tolist()
         ['low']
     """

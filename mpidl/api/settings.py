@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import shlex
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,14 +14,13 @@ from typing import Any, Literal, TypedDict
 import numpy as np
 from msgspec.structs import asdict
 
-from mpidl.api.choices import accepts_data, choose_by_axis_names
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, build_config
-from mpidl.config.defaults import NEWEST, asks_for_all_space, has_default, read_release
 from mpidl.config.inputs import EXPANDED, WRITER
+from mpidl.config.load import IGNORED
 from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
-from mpidl.config.suggest.exact import ACTIVATION, RecipeTrial, apply_exact_recipe, may_be_exact
+from mpidl.config.suggest.exact import RecipeTrial, apply_exact_recipe, may_be_exact
 from mpidl.config.suggest.facts import Setting
 from mpidl.config.suggest.refine import are_small_tensors, refine_field_recipe
 from mpidl.data.schema.manifest import Manifest
@@ -37,12 +36,14 @@ from mpidl.options import is_section
 from mpidl.options.synonyms import find_setting, setting_hint
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
+from mpidl.usercode.allowed import DATA_CODE_KEYS
 from mpidl.usercode.code import is_code
 from mpidl.usercode.signature import parameters_of
 
 Tree = dict[str, Any]
 WHERE = "mpidl.fit"
 CODE = "code"  # checksum of a file that a section names
+CHOSEN = ("data", "task", "model", "optim", "train")  # the sections that `fit` completes
 LEFT_OUT = ("loss", "augment")  # suggestions to ignore, because they change the objective
 # Shorthand arguments: name -> (section, key)
 SHORT = {
@@ -58,7 +59,7 @@ class FitSettings(TypedDict, total=False):
     """Further keyword arguments of `fit`, including the sections of a run's settings."""
 
     validation: Any
-    defaults: str
+    defaults: object
     batch_size: int
     seed: int
     task: str | Mapping[str, Any]
@@ -117,12 +118,12 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
     """
     sections: Tree = {}
     options: Tree = {}
-    arguments = *SHORT, "validation", "callbacks", *FitOptions.__annotations__
+    arguments = *SHORT, IGNORED, "validation", "callbacks", *FitOptions.__annotations__
     known = list(dict.fromkeys([*arguments, *Config.keys()]))
     for name, value in given.items():
         if name not in known:
             raise ConfigError(f"has no argument {name!r}", where=WHERE, remedy=_meant(name, known))
-        if value is None or name in ("validation", "callbacks"):  # objects, not settings
+        if value is None or name in (IGNORED, "validation", "callbacks"):  # not settings
             continue
         if name == "model":
             # A module instance may be pretrained on raw inputs, so do not normalize them.
@@ -131,9 +132,7 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
             value = name_model(value, folder)
         if name == "loss":
             value = _name_loss(value, folder)
-        if name == "defaults":
-            sections[name] = read_release(value, WHERE)
-        elif name in FitOptions.__annotations__:
+        if name in FitOptions.__annotations__:
             options[name] = _read_option(name, value)
         elif name in SHORT and not isinstance(value, Mapping):
             section, key = SHORT[name]
@@ -249,15 +248,13 @@ def choose_settings(
     ranks: int,
     validation: Path | None = None,
     manifest: Manifest | None = None,
-    resumed: Callable[[], Tree] | None = None,
 ) -> Tree:
-    """Return all settings of a run: the given ones, plus defaults that suit the data.
+    """Return all settings of a new run: the given ones, plus defaults that suit the data.
 
     Args:
         given: Sections from `read_arguments`.
         ranks: Number of ranks that will train.
         manifest: Describes the training data if they are a custom dataset.
-        resumed: Returns the stored settings of the run that the call resumes.
 
     Raises:
         MpidlError: The data is unsuitable for training, or for the given settings.
@@ -266,29 +263,49 @@ def choose_settings(
     names = [data.get(role) or () for role in ("feature", "label")]
     features, labels = ((entry,) if isinstance(entry, str) else tuple(entry) for entry in names)
     task, model = (str(given.get(name, {}).get("name", "")) for name in ("task", "model"))
-    wish = DataWish(task or AUTO, features, labels, ranks, joins=not is_code(model))
-    staggered = has_default(given.get("defaults"), "staggered_axes")
-    wish = replace(wish, has_any_space=asks_for_all_space(given), staggered=staggered)
+    has_any_space = data.get("named_axes", True) is True and data.get("spatial_axes") != "maps"
+    wish = DataWish(task or AUTO, features, labels, ranks, not is_code(model), has_any_space)
+    cores = len(allowed_cores())
+    if manifest is not None:
+        facts = read_manifest(manifest, train, test or validation, wish, cores)
+        return _complete(given, model, facts)
 
-    def inspect_data(wish: DataWish) -> Facts:
-        if manifest is None:
-            return collect(train, test, wish, len(allowed_cores()), validation)
-        return read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
-
-    tree = choose_by_axis_names(wish, inspect_data, partial(_complete, given, model), build)
-    if manifest is None and "log" not in data and not is_code(model):
-        _choose_log_scale(tree, train)
-    if "log" in tree["data"]:
-        given = merge_settings(given, {"data": {"log": tree["data"]["log"]}})
-    has_trial = manifest is None and has_default(given.get("defaults"), "recipe_trial")
-    if has_trial and "model" not in given and tree["task"]["name"] == "regression":
+    facts = collect(train, test, wish, cores, validation)
+    tree = _complete(given, model, facts)
+    if "log" not in data and not is_code(model) and _has_wide_values(tree, train):
+        tree["data"]["log"] = AUTO
+        given = merge_settings(given, {"data": {"log": AUTO}})
+    if "model" not in given and tree["task"]["name"] == "regression" and may_be_exact(facts):
         with suppress(MpidlError):  # the run reports invalid settings and data
-            facts = inspect_data(wish)
-            if may_be_exact(facts) and resumed:
-                return _keep_exact_recipe(given, facts, resumed()) or tree
-            if may_be_exact(facts):
-                return _choose_exact_recipe(given, facts) or tree
+            return _choose_exact_recipe(given, facts) or tree
     return tree
+
+
+def keep_stored_settings(tree: Tree, given: Tree, stored: Tree) -> Tree:
+    """Return `tree` with the choices of the run that it resumes, unless they are `given`.
+
+    Args:
+        tree: The settings that do not depend on the data, such as those of [sync].
+        stored: The settings of the run's checkpoint.
+    """
+    # The user's code stays as it is now, so that the run can report a change.
+    kept = {name: stored[name] for name in CHOSEN}
+    for name in ("model", "loss"):
+        if is_code(tree.get(name, {}).get("name")):
+            kept[name] = tree[name]
+    kept = merge_settings({name: {} for name in CHOSEN}, essential(kept))
+    for key in (*DATA_CODE_KEYS, *(f"{key}_args" for key in DATA_CODE_KEYS), "source", CODE):
+        kept["data"].pop(key, None)
+    for key in ("max_steps", "trace", "output"):  # they concern one call
+        kept["train"].pop(key, None)
+    if given.get("train", {}).keys() & {"epochs", "steps"}:
+        kept["train"].pop("epochs", None)
+        kept["train"].pop("steps", None)
+    if "micro_batches" in given.get("train", {}):
+        kept["train"].pop("round_micro_batches", None)
+    if is_code(tree.get("model", {}).get("name")):
+        kept["model"] = tree["model"]
+    return tree | {name: _merge(name, kept[name], given.get(name, {})) for name in CHOSEN}
 
 
 def _choose_exact_recipe(given: Tree, facts: Facts) -> Tree | None:
@@ -315,16 +332,6 @@ def _choose_exact_recipe(given: Tree, facts: Facts) -> Tree | None:
     return tree
 
 
-def _keep_exact_recipe(given: Tree, facts: Facts, stored: Tree) -> Tree | None:
-    """Return the settings of a resumed run, if its trial has chosen the recipe for exact data."""
-    if stored["model"].get("activation") != ACTIVATION:
-        return None
-    tree = _add_exact_recipe(given, facts) | {name: stored[name] for name in ("model", "optim")}
-    if stored.get("task", {}).get("linear_path"):
-        tree["task"].setdefault("linear_path", AUTO)
-    return merge_settings(tree, {"optim": given.get("optim", {})})
-
-
 def _add_exact_recipe(given: Tree, facts: Facts, trial: RecipeTrial | None = None) -> Tree:
     """Return the given settings, with the recipe for exact data for those that are missing."""
     usual = build(_complete(given, "", facts)).train
@@ -339,58 +346,29 @@ def _add_exact_recipe(given: Tree, facts: Facts, trial: RecipeTrial | None = Non
     return tree
 
 
-def _choose_log_scale(tree: Tree, train: Sequence[Path]) -> None:
-    """Set `data.log` for values that spread over many decades, or name the `defaults` that do."""
-    if has_default(tree.get("defaults"), "log_scales"):
-        if _name_wide_values(tree, train):
-            tree["data"]["log"] = AUTO
-    elif tree.get("task", {}).get("name") == "regression":
-        with np.errstate(all="ignore"):
-            names = _name_wide_values(tree, train)
-        if names:
-            logger.notice(
-                f"the values of {names} spread over many decades, so the model may fit only the "
-                f'largest; pass defaults="{NEWEST}" to train on a logarithmic scale (data.log)'
-            )
-
-
-def _name_wide_values(tree: Tree, train: Sequence[Path]) -> str:
-    """List the values that spread over many decades; "" if a setting relies on their units."""
+def _has_wide_values(tree: Tree, train: Sequence[Path]) -> bool:
+    """Return whether values spread over many decades, and no setting relies on their units."""
     from mpidl.modeling.transforms.advice import name_wide_values
 
     with suppress(MpidlError), route_messages(None):  # the run reports invalid settings and data
         config = build(tree)
         if is_code(config.loss.name) or config.task.best not in (AUTO, "loss"):
-            return ""
+            return False
         with Mixture([SurveyReader(path, driver="posix", verify=False) for path in train]) as data:
-            return "" if list_varying(data.manifest.fields) else name_wide_values(config, data)
-    return ""
+            return not list_varying(data.manifest.fields) and bool(name_wide_values(config, data))
+    return False
 
 
 def _complete(given: Tree, model: str, facts: Facts) -> Tree:
     """Return the given settings, with the suggestions for those that are missing."""
     weights = str(given.get("model", {}).get("weights", ""))
-    if weights and not weights.endswith(".h5"):  # pretrained weights have the model's usual sizes
-        return _add_suggestions(given, model, facts, is_sized=False)
-    if has_default(given.get("defaults"), "sized_models"):
-        has_options = given.get("model", {}).keys() - {"weights"}
-        if are_small_tensors(facts) and not has_options:
-            model = "mlp"
-        return _add_suggestions(given, model, facts, is_sized=True)
-    tree = _add_suggestions(given, model, facts, is_sized=False)
-    if model in ("fno", "unet", "vit"):  # their usual sizes fail on small or uneven grids
-        sized = _add_suggestions(given, model, facts, is_sized=True)
-        with suppress(ConfigError):  # the run reports invalid settings
-            fails = sized != tree and not accepts_data(build(tree), facts)
-            if fails and accepts_data(build(sized), facts):
-                return sized
-    return tree
-
-
-def _add_suggestions(given: Tree, model: str, facts: Facts, *, is_sized: bool) -> Tree:
+    # Pretrained weights have the model's usual sizes.
+    is_sized = not weights or weights.endswith(".h5")
+    options = given.get("model", {}).keys()
+    if is_sized and are_small_tensors(facts) and not options - {"weights"}:
+        model = "mlp"
     blocks = suggest(facts, "", model, is_sized=is_sized).blocks
-    is_suggested = "optim" not in given and given.get("model", {}).keys() <= {"name"}
-    if is_suggested and has_default(given.get("defaults"), "field_recipe"):
+    if "optim" not in given and options <= {"name"}:
         blocks = refine_field_recipe(blocks, facts)
     return _merge_blocks(given, blocks)
 
@@ -403,8 +381,7 @@ def _merge_blocks(given: Tree, blocks: Sequence[Block]) -> Tree:
     }
     tree["optim"] = {} if _has_optimizers(given) else tree["optim"]
     for name, section in given.items():
-        is_table = isinstance(section, dict)
-        tree[name] = _merge(name, tree.get(name, {}), section) if is_table else section
+        tree[name] = _merge(name, tree.get(name, {}), section)
     steps = tree["train"].get("steps")
     if "warmup_epochs" in tree["optim"] and "warmup_epochs" not in given.get("optim", {}):
         epochs = tree["train"]["epochs"]
@@ -446,14 +423,8 @@ def merge_settings(*trees: Tree) -> Tree:
     """Return a copy of the first tree in which the settings of the later ones take precedence."""
     merged: Tree = {}
     for name, value in (item for tree in trees for item in tree.items()):
-        merged[name] = merged.get(name, {}) | value if isinstance(value, dict) else value
+        merged[name] = merged.get(name, {}) | value
     return merged
-
-
-def _split_top_level(tree: Tree) -> tuple[Tree, Tree]:
-    """Return the settings that belong to no section, such as `defaults`, and the sections."""
-    sections = {name: value for name, value in tree.items() if isinstance(value, dict)}
-    return {name: value for name, value in tree.items() if name not in sections}, sections
 
 
 def essential(tree: Tree) -> Tree:
@@ -465,7 +436,6 @@ def essential(tree: Tree) -> Tree:
     Raises:
         ConfigError: The settings refer to code that is not allowed to run.
     """
-    top, tree = _split_top_level(tree)
     keys = {name: "strategy" if name == "sync" else "name" for name in tree}
     names = {
         name: {key: section[key] for key in (keys[name], CODE) if key in section}
@@ -489,7 +459,7 @@ def essential(tree: Tree) -> Tree:
     }
     changed["data"]["train"] = tree["data"]["train"]
     usual = {"loss": AUTO, "sync": "allreduce", "backend": AUTO}
-    return top | {
+    return {
         name: section
         for name, section in changed.items()
         if section and section != {keys[name]: usual.get(name)}
@@ -509,10 +479,9 @@ def write_settings(tree: Tree, path: Path) -> str:
         tree: Sections by name.
         path: Path of the file, which its header comment mentions.
     """
-    top, sections = _split_top_level(tree)
     blocks = [
         Block(name, tuple(Setting(key, value, "") for key, value in section.items()))
-        for name, section in ({"": top} | sections).items()
+        for name, section in tree.items()
         if section
     ]
     why = "while train.output has this value, it means the directory that holds this file"

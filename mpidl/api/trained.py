@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -15,10 +14,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.api.inputs.arrays import FEATURES, Features, fetch_values, is_frame, read_features
 from mpidl.api.inputs.datasets import open_object
-from mpidl.api.inputs.given import is_names
 from mpidl.api.inputs.labeled import (
-    AS_DICT,
-    LabeledSamples,
     expects_axes,
     is_xarray_dataset,
 )
@@ -34,7 +30,6 @@ from mpidl.api.inputs.named import (
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
-from mpidl.data.opener.file import find_results
 from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
@@ -52,7 +47,7 @@ from mpidl.inference.jobs.arrays import batch_size
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
-from mpidl.log import WarningText, logger, route_messages
+from mpidl.log import WarningText, logger
 from mpidl.modeling.by_name import (
     describe_other_axes,
     has_channels_first,
@@ -84,7 +79,6 @@ class Trained:
         self._watch = watch_ranges(self.predictor, context)  # None after the one warning
         self._opener = ModelOpener(self.spec, context)
         self._step_arrays = StepArrays(self.spec)
-        self._has_compared_axes = False
 
     @property
     def classes(self) -> NDArray[Any] | None:
@@ -228,20 +222,10 @@ class Trained:
 
     @contextmanager
     def _open_new(self, file: GivenFile, *, scored: bool) -> Iterator[NewInput]:
-        paths, opener = [file.path], self._opener
-        enter = partial(open_new, self.predictor, paths, self._context, scored=scored)
-        with ExitStack() as resources:
-            try:
-                opened = resources.enter_context(enter(file.options, function=opener))
-            except MpidlError as error:
-                # Up to 0.13.0, a list beside a path was ignored.
-                if find_results(file.path) or not is_names(file.options.get("label")):
-                    raise
-                try:
-                    opened = resources.enter_context(enter(function=opener))
-                except MpidlError:
-                    raise error from None
-                logger.warning(f"y is ignored: it does not name the label columns of {file.path}")
+        options, opener = file.options, self._opener
+        with open_new(
+            self.predictor, [file.path], self._context, options, scored=scored, function=opener
+        ) as opened:
             yield opened
 
     @contextmanager
@@ -274,19 +258,20 @@ class Trained:
     def _open_values(
         self, pair: Pair, open_file: Callable[[GivenFile], SampleSource], *, scored: bool
     ) -> SampleSource:
-        """Read named values like a file, unless the model's release and defaults use positions."""
+        """Read named values like a file, unless the model knows no axes."""
         spec = self.spec
         is_whole = is_xarray_dataset(pair.x)
         has_axes = is_whole or bool(describe_other_axes(spec, pair.x))
-        is_by_axes = has_axes and expects_axes(spec, self.predictor.config.defaults)
+        requires_axes = is_whole and expects_axes(spec)
+        is_by_axes = (has_axes and expects_axes(spec)) or (is_whole and spec.grids)
         try:
             if is_by_axes and (file := as_labeled_file(pair, spec)):
                 return open_file(file)
         except DataError:
-            if is_whole:  # a DataArray has always been accepted by position, now with a warning
+            if requires_axes:
                 raise
         try:
-            samples = self._open_by_position(pair, scored=scored)
+            return self._open_by_position(pair, scored=scored)
         except DataError:
             is_series = is_frame(pair.x) and any(map(is_cut, spec.features))
             if is_series and (file := as_file(pair, spec)):
@@ -295,16 +280,6 @@ class Trained:
                 if file := as_labeled_file(pair, spec):
                     return open_file(file)
             raise
-        if is_whole and spec.grids and not self._has_compared_axes:
-            self._has_compared_axes = True
-            with suppress(MpidlError):
-                path, _ = LabeledSamples(pair.x, None, {}).as_file(coding_of(spec))
-                with route_messages(None), open_new(self.predictor.task, [path]) as opened:
-                    expected, actual = opened.read(1), samples.read(0, 1)
-                names = [field.name for field in spec.features]
-                if not all(np.allclose(actual[n], expected[n], atol=0) for n in names):
-                    logger.warning(AS_DICT)
-        return samples
 
     def _open_by_position(self, pair: Pair, *, scored: bool) -> SampleSource:
         """Open arrays, or a table of finished samples."""

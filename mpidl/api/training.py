@@ -31,7 +31,7 @@ from mpidl.train.observers.events import RunResult
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.outcome import log_verdict
 from mpidl.train.recovery.job import TrainingJob
-from mpidl.train.state.former_release import follow_checkpoint, using_resumed_base
+from mpidl.train.state.kept_choices import follow_checkpoint, using_resumed_base
 from mpidl.train.trainer import Trainer
 
 SETTINGS = "run.toml"

@@ -129,5 +129,5 @@ def list_experiments(config: Config, ranks: int) -> Iterator[Experiment]:
     if ranks > 1 and getattr(config.model.options, "synchronized", True) is False:
         cause = Cause.of("local batch norm")
         yield Experiment({"model.synchronized": True}, "model.synchronized = true", cause)
-    if config.train.micro_batches > 1:
+    if config.train.micro_batch_count > 1:
         yield Experiment({"train.micro_batches": 1}, "train.micro_batches = 1")

@@ -19,8 +19,8 @@ from mpidl.check.steps import RecordedStep, StepCapture, StepInput, Tensors, spl
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.config.defaults import apply_defaults
 from mpidl.config.load import build_config
+from mpidl.config.recommended import apply_recommended
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
 from mpidl.log import current_writer
@@ -178,11 +178,11 @@ class Trials:
     Attributes:
         config: The job, without the settings that only cost time or write elsewhere, and with
             the most exact and repeatable arithmetic.
-        is_split_by_ranks: Whether only `defaults` has given the job one pass per rank.
+        is_split_by_ranks: Whether the job makes one pass per rank only by default.
     """
 
     def __init__(self, config: Config, context: Context, scratch: Path, steps: int) -> None:
-        config = apply_defaults(config)
+        config = apply_recommended(config)
         self.context = context
         self.steps = steps
         self.is_split_by_ranks = False

@@ -47,7 +47,6 @@ from mpidl.checkpoint.retention import (
     best_interval,
     checkpoint_path,
     find,
-    keep_former,
     link_best,
     list_checkpoints,
     load_latest,
@@ -57,7 +56,6 @@ from mpidl.checkpoint.retention import (
 )
 from mpidl.checkpoint.snapshot.pieces import Scattered, Snapshot, select, select_replica
 from mpidl.checkpoint.stores.partner import PartnerStore
-from mpidl.compat import provide_former_names
 from mpidl.registry import export_lazily
 
 if TYPE_CHECKING:
@@ -92,7 +90,6 @@ __all__ = [
     "forget_attempts",
     "forget_restarts",
     "give_up_bad",
-    "keep_former",
     "link_best",
     "list_checkpoints",
     "load_for",
@@ -115,4 +112,3 @@ __all__ = [
 ]
 
 export_lazily(__name__, "mpidl.checkpoint.file.weights:StoredWeights open_weights")
-provide_former_names(__name__)

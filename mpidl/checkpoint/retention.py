@@ -159,16 +159,6 @@ def restore_scheduled_best(folder: Path, step: int) -> None:
         signature_path(best).unlink(missing_ok=True)
 
 
-def keep_former(path: Path) -> None:
-    """Keep a checkpoint of an older mpidl release under the extra name *.former.
-
-    `retain` never deletes that file, so the user can go back to the older release.
-    """
-    name = path.with_name(f"{path.name}.former")
-    if not name.exists():
-        _link(path, name)
-
-
 def _link(path: Path, name: Path) -> None:
     """Hard-link a checkpoint atomically, or copy it if the file system has no hard links."""
     if (signature := signature_path(path)).is_file():

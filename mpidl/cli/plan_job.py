@@ -19,7 +19,7 @@ from mpidl.parallel.pipeline.schedule import SCHEDULES, check_plan
 from mpidl.parallel.section import ParallelConfig
 from mpidl.performance.split import DividedTraining
 from mpidl.performance.stages import Blueprint
-from mpidl.train.micro_batches import prefers_one_pass
+from mpidl.train.micro_batch_count import prefers_one_pass
 from mpidl.train.step.divided import check_divisible
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
     job = DividedTraining(
         blueprint,
         global_batch=config.train.global_batch,
-        micro_batches=int(config.train.micro_batches),
+        micro_batches=config.train.micro_batch_count,
         buffers=config.optim.buffer_count,
         itemsize={"float32": 4, "float64": 8}.get(config.train.precision, 2),
         zero=getattr(config.sync.options, "stage", 0),

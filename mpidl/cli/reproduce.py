@@ -118,16 +118,16 @@ def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     from mpidl.config.inputs import EXPANDED
     from mpidl.config.load import override
     from mpidl.files.paths import expand_settings
+    from mpidl.migrations.run_settings import open_stored
     from mpidl.usercode.allowed import distrust
 
     chosen = provenance.chosen
-    tree = distrust(chosen.configuration)
+    tree = distrust(open_stored(chosen.configuration, provenance.jobs[-1].environment.get("mpidl")))
     tree.pop("security", None)
     tree["data"] = {"read_bytes": 0} | tree.get("data", {})  # absent if the windows did not grow
     given = {override(tree, text): text for text in args.overrides}
     tree = expand_settings(tree, (setting for setting in EXPANDED if setting in given))
-    train = {"round_micro_batches": False} | tree.get("train", {})
-    tree["train"] = train | {"output": args.output, "max_steps": chosen.step}
+    tree["train"] = tree.get("train", {}) | {"output": args.output, "max_steps": chosen.step}
     return build_config(tree, str(args.bundle), given)
 
 

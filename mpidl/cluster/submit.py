@@ -55,7 +55,7 @@ STATE = ".jobs"  # in the run directory, since the nodes may be unable to write 
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least
 LOOKUP_PAUSES = (0, 2, 8, 15)  # seconds before each look for a job whose submission had no answer
-OUTLINE_SECTIONS = ("defaults", "train", "backend", "fault", "security")
+OUTLINE_SECTIONS = ("train", "backend", "fault", "security")
 REFUSED = "correct what it names; 'mpidl submit ... --dry-run' shows the script"
 # A variable, not a setting: checkpoints store the settings, and must stay usable on CPUs.
 REQUIRE_GPUS = (

@@ -23,12 +23,6 @@ Thresholds = dict[str, Annotated[float, Meta(ge=0, le=1e300)]]
 MAX_WORKERS = 1024
 WINDOW_BYTES = 1 << 30
 READ_BYTES = 9 << 20  # the mean is over 4 MiB even with a small read of labels for each large read
-# Stored only if they are set, so that earlier releases can read the settings of other runs
-CUSTOM_KEYS = (
-    *(f"{key}_args" for key in DATA_CODE_KEYS),
-    *("collate", "workers", "ragged", "channels", "source", "code", "read_bytes"),
-    *("order", "drop_last", "start_method", "generated", "legacy_seeds"),
-)
 _versions: dict[tuple[str, str], Code] = {}  # the code that was read, by name and checksum
 
 
@@ -79,7 +73,7 @@ class DataConfig(Section, frozen=True):
         forward_fill: A missing value in a window takes the last known value instead of the mean.
             A gap at the start of a window takes the window's first known value.
         exact_levels: With `named_axes`, normalize each level by the dataset's statistics of all
-            its values, instead of an estimate from a few samples.
+            its values, instead of an estimate from a few samples. True by default.
         by_position: Take all datasets as they are stored. By default, their coordinates are
             compared with `model.weights` and the first training dataset, and aligned if only
             their order differs.
@@ -88,18 +82,23 @@ class DataConfig(Section, frozen=True):
             unset, all are aligned, unless a field or a class seems to index their positions.
         ignore_rare_gaps: Whether a forecast is valid one usual step later although some rows of a
             regular training series are missing. Otherwise one long step in the training data dates
-            each forecast at the next row. Gaps that recur, such as nights, always do so.
+            each forecast at the next row. Gaps that recur, such as nights, always do so. True by
+            default.
         use_groups: Whether the groups of a split (`mpidl shard --group`) count as the independent
             units. The linear path and the linear baseline then choose their penalty by grouped
-            cross-validation, and the verdict's confidence interval is clustered by group.
-        share_scales: Normalize a forecast's target like its past values in the inputs.
+            cross-validation, and the verdict's confidence interval is clustered by group. True by
+            default.
+        share_scales: Normalize a forecast's target like its past values in the inputs. True by
+            default.
         named_axes: Arrange all fields by the names of their axes: channels and levels become the
             model's channels, each with its own statistics, and a field without them gets one
-            channel. By default, only inputs and labels that would be transposed against each other
-            are corrected; false omits that too.
-        spatial_axes: With `named_axes`, which axes are space. "all": every axis of a field that
-            is not time and not named as channels, as r and z in (variable, r, z). "maps", or unset:
-            a built-in model relies on the names x and y (docs/reference/grids.md#named-axes).
+            channel. True by default for stored datasets; false keeps the axes as they are stored.
+            A run follows the checkpoint that it resumes or takes its weights from.
+        spatial_axes: With `named_axes`, which axes are space. The default, "all", takes every axis
+            that is not time and not named as channels, as r and z in (variable, r, z)
+            (docs/reference/grids.md#named-axes).
+        staggered_axes: Match spatial axes of different names, such as (xf, y) and (x, y), by
+            position. Set automatically.
         spatial_weights: Weights over space for the loss and the metrics of a regression or a
             rollout: "latitude" for its cosine, or a .npy file that broadcasts against the grid.
         tile: Spatial size of the overlapping tiles in which validation and prediction run the
@@ -109,17 +108,15 @@ class DataConfig(Section, frozen=True):
         exact: Input fields that are not normalized, for a model with several inputs. By default
             these are masks, and integer fields that the model accepts as integers, except 8-bit
             images.
-        legacy_inputs: Prepare inputs as 0.3.0 did: normalize the masks and integers of a model with
-            several inputs, and subtract the first channel's mean if only std is set. By default a
-            run follows the checkpoint that it resumes or takes its weights from.
-        standardize_one_hot: Standardize the one-hot columns of a table like its other columns. By
-            default they stay 0 and 1, unless the run resumes a checkpoint that standardized them.
+        legacy_inputs: Normalize the masks and integers of a model with several inputs, and subtract
+            the first channel's mean if only std is set. Only a checkpoint sets it.
+        standardize_one_hot: Standardize the one-hot columns of a table like its other columns,
+            instead of keeping 0 and 1. Only a checkpoint sets it.
         shuffle: Shuffle the samples in every epoch. The order depends on the seed and the epoch.
         order: How samples are shuffled. "uniform" permutes all samples, so every rank reads from
             the whole dataset. "blocks" gives each rank random blocks of consecutive samples.
-            "lanes" gives it one contiguous part, as up to 0.4.0, which suits only data in random
-            order. "auto" follows the checkpoint of a resumed run; otherwise it is "uniform" for
-            custom datasets and "blocks" for stored ones.
+            "auto" follows the checkpoint of a resumed run; otherwise it is "uniform" for custom
+            datasets and "blocks" for stored ones.
         drop_last: Omit the last batch of each epoch if it is incomplete.
         window_bytes: Bytes of the dataset to hold in memory, summed over all ranks. A smaller
             dataset is read once and cached. A larger dataset is read in windows of several steps.
@@ -145,9 +142,8 @@ class DataConfig(Section, frozen=True):
         generated: The held-out custom datasets whose constructor gets a seed of its own, because it
             generates data. The others get the seed of data.train, so that `random_split` gives
             disjoint parts. Default: those that would repeat the values of another split.
-        legacy_seeds: Read custom datasets as 0.4.0 did: with the same seeds for all splits, without
-            seeding their own generators, and without the epoch. By default a resumed run follows
-            its checkpoint.
+        legacy_seeds: Read custom datasets with the same seeds for all splits, without seeding their
+            own generators, and without the epoch. Only a checkpoint sets it.
         ragged: How a custom step receives a stored variable-size field NAME. "pad" pads it with
             zeros and adds NAME_lengths and NAME_mask to the batch. "concatenate" joins the samples
             and adds NAME_lengths, NAME_offsets and NAME_batch.
@@ -195,7 +191,8 @@ class DataConfig(Section, frozen=True):
     legacy_seeds: bool | None = None
     standardize_one_hot: bool | None = None
     share_scales: bool | None = None
-    named_axes: bool | None = None
+    # "transposed" corrects only the fields that would be transposed against each other.
+    named_axes: bool | Literal["transposed"] | None = None
     spatial_weights: str | None = None
     tile: Annotated[tuple[Positive, ...], Meta(min_length=1, max_length=3)] | None = None
     tile_margin: Annotated[int, Meta(ge=0)] | None = None
@@ -210,6 +207,7 @@ class DataConfig(Section, frozen=True):
     spatial_axes: Literal["all", "maps"] | None = None
     use_groups: bool | None = None
     log: bool | Literal["auto"] | tuple[str, ...] | Thresholds | None = None
+    staggered_axes: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
@@ -243,12 +241,6 @@ class DataConfig(Section, frozen=True):
         _versions[name, code.sha256] = code
         return code
 
-    def to_tree(self) -> dict[str, Any]:
-        """Return the settings as a dict, without unused settings that older releases reject."""
-        defaults = DataConfig(self.train)
-        unused = {key for key in CUSTOM_KEYS if getattr(self, key) == getattr(defaults, key)}
-        return {key: value for key, value in super().to_tree().items() if key not in unused}
-
     @property
     def window_size(self) -> tuple[int, int]:
         """Return the settings `window_bytes` and `read_bytes`, with the default filled in."""
@@ -263,10 +255,9 @@ class DataConfig(Section, frozen=True):
         return "uniform" if self.source or "train" in self.custom_splits else "blocks"
 
     @property
-    def has_legacy_seeds(self) -> bool:
-        """Return the `legacy_seeds` of stored settings, which releases up to 0.4.0 omit."""
-        is_custom = bool(self.custom_splits or self.source)
-        return is_custom if self.legacy_seeds is None else self.legacy_seeds
+    def arranges_axes(self) -> bool:
+        """Whether all fields are arranged by the names of their axes."""
+        return self.named_axes is True
 
     @property
     def splits(self) -> dict[str, str]:

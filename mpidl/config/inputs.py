@@ -222,7 +222,7 @@ def follow_run_settings(tree: dict[str, Any], run: Path) -> dict[str, Any]:
 def _candidates(path: str, output: str, run: Path, places: list[str]) -> Iterator[str]:
     if Path(path).is_absolute() == Path(output).is_absolute():
         yield os.path.normpath(run / os.path.relpath(path, output))
-    elif samples := _STORED_SAMPLES.search(path):  # 0.3.0 stored these with an absolute path
+    elif samples := _STORED_SAMPLES.search(path):  # a run may name these by an absolute path
         yield os.path.normpath(run / os.pardir / samples[1])
     parts = Path(path).parts
     yield from (place for place in places if Path(place).parts[-len(parts) :] == parts)

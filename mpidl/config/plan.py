@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 
-from mpidl.compat.differences import ROUNDED_MICRO_BATCHES
-from mpidl.config.defaults import has_default, recommend_defaults
 from mpidl.config.load import Config
 from mpidl.config.sections import TrainConfig
 from mpidl.config.sync import count_warmup_steps, needs_no_recipe
@@ -22,10 +20,10 @@ EPOCH_HOOK = "a callback's on_epoch_end"  # needs every epoch, whatever the sett
 
 def rounds_micro_batches(train: TrainConfig) -> bool:
     """Return whether `train.micro_batches` is rounded up to a multiple of the ranks."""
-    if train.micro_batches <= 2:  # both rules then give the same split
+    if train.micro_batch_count <= 2:  # both rules then give the same split
         return False
     if train.round_micro_batches is None:
-        return train.sets_micro_batches and not ROUNDED_MICRO_BATCHES.is_restored
+        return train.sets_micro_batches
     return train.round_micro_batches
 
 
@@ -104,8 +102,8 @@ class RunPlan:
 
     @property
     def _sparse_epochs(self) -> int:
-        """The epochs between two validations that `defaults` selects if nothing counts them."""
-        if self.epoch_steps >= SHORT_EPOCH or not has_default(self.config.defaults, "short_epochs"):
+        """The epochs between two validations by default, if nothing counts them."""
+        if self.epoch_steps >= SHORT_EPOCH:
             return 1
         return -(-self.epochs // MAX_VALIDATIONS)
 
@@ -155,8 +153,8 @@ class RunPlan:
     def pass_limit(self) -> int:
         """The most samples that gradient accumulation allows in a pass."""
         train = self.config.train
-        if rounds_micro_batches(train) and train.micro_batches > self.workers:
-            return -(-train.global_batch // train.micro_batches)
+        if rounds_micro_batches(train) and train.micro_batch_count > self.workers:
+            return -(-train.global_batch // train.micro_batch_count)
         return train.global_batch
 
     @property
@@ -173,14 +171,14 @@ class RunPlan:
         """The number of forward and backward passes per step on each rank that trains."""
         train = self.config.train
         round_up = rounds_micro_batches(train)
-        even = passes_per_rank(train.micro_batches, self.workers, round_up=round_up)
+        even = passes_per_rank(train.micro_batch_count, self.workers, round_up=round_up)
         return max(even, -(-self._largest_share // self.pass_limit))
 
     @property
     def micro_batches(self) -> int:
         """The count over all ranks from which samplers and strategies derive `passes`."""
         if self.passes == 1:  # the given count also selects the order of the all-reduce
-            return int(self.config.train.micro_batches)
+            return self.config.train.micro_batch_count
         return self.passes * self.workers
 
     # --- messages ---
@@ -223,7 +221,6 @@ class RunPlan:
     def find_unused(self, *, has_schedule: bool = True) -> Iterator[str]:
         """Yield a note for each setting that cannot apply in this run, or that the run lacks."""
         config = self.config
-        yield from recommend_defaults(config, self.replicas)
         end = f"the run ends at step {self.last_step:,}"
         limits = {
             "train.validate_every": config.train.validate_every,

@@ -27,12 +27,12 @@ class SyncConfig(Choice, frozen=True):
             each phase of the run (docs/reference/timeouts.md).
         recipe: Use the recommended recipe for compression, local_sgd or gossip: a warmup, and
             corrections for the method and the optimizer (docs/reference/strategies.md). True
-            by default with defaults = "0.8".
+            by default if the method has a recipe.
         warmup_steps: Steps with an exact all-reduce of the gradients before compression, local_sgd
             or gossip begins. By default 0, or the recipe's fraction of the run.
         warmup_epochs: The length of that warmup in epochs, instead of warmup_steps.
         by_node: Combine the ranks of each node exactly, and compress or gossip only between nodes.
-            For parameters in host memory. True by default with defaults = "0.8".
+            For parameters in host memory. True by default.
     """
 
     KEY: ClassVar[str] = "strategy"

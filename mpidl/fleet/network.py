@@ -380,14 +380,12 @@ class LoopNetwork:
         step: int,
         state: RunState,
         finish: Callable[[], None] = lambda: None,
-        *,
-        is_extended: bool = False,
     ) -> None:
         """Write the synchronized network; see `LoopCheckpoints.write`. Collective."""
         state.set_numbers(own=True, **{STEPS: self.step})
         with self._using_one_replica(step):
             state = self._shared.complete(state)
-            self.checkpoints.write(path, step, state, finish, is_extended=is_extended)
+            self.checkpoints.write(path, step, state, finish)
 
     @contextmanager
     def _using_one_replica(self, step: int) -> Iterator[None]:

@@ -12,7 +12,6 @@ import msgspec
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint import loops
-from mpidl.checkpoint.file.format import LOOP_STATE_VERSION, SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_usable, log_dropped
@@ -25,7 +24,6 @@ from mpidl.errors import CheckpointError, MpidlError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, name_loss
 from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.python_state import modules_of
 from mpidl.models.defaults import shorten
 from mpidl.nn import Loss, Model
 from mpidl.optim import OPTIMIZERS, SGD, Optimizer, RunState, Stateful
@@ -167,18 +165,13 @@ class LoopCheckpoints:
         step: int,
         state: RunState,
         finish: Callable[[], None],
-        *,
-        is_extended: bool,
     ) -> None:
         """Write a checkpoint. The parameters must be identical on all ranks.
 
         Args:
             finish: Called on rank 0 when the file is complete.
-            is_extended: Whether `state` needs `LOOP_STATE_VERSION`.
         """
         meta = self._meta(step, path)
-        if is_extended:
-            meta = msgspec.structs.replace(meta, version=max(meta.version, LOOP_STATE_VERSION))
         selected = self.arrays.select(meta, state)
         on_host = self.model.ops.name == "numpy"
         snapshot = selected if on_host else selected.copy(self.model.ops.to_host)
@@ -193,9 +186,8 @@ class LoopCheckpoints:
         loss = None if self.describer.normalization else self.describer.loss
         config, inputs = describe_loop(self.model, loss, self.arrays.optimizer, self.sync)
         config["model"] = shorten(config["model"])
-        version = SHARED_FILES_VERSION if modules_of(self.model) else version_for(config)
         origins = (self._origin,) if self.context.is_root else ()
-        meta = self.arrays.describe(config, step, version=version, inputs=inputs, origins=origins)
+        meta = self.arrays.describe(config, step, inputs=inputs, origins=origins)
         if self.context.is_root:  # only its metadata is written
             try:
                 described = self.describer.complete(meta, path)

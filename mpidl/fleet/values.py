@@ -96,15 +96,10 @@ class LoopValues:
 
 
 class ValueCodec:
-    """Extends `mpidl.comm.codec` to device arrays and to the state of schedules.
-
-    Attributes:
-        has_converted: Whether it has encoded one of these types.
-    """
+    """Extends `mpidl.comm.codec` to device arrays and to the state of schedules."""
 
     def __init__(self, ops: Ops) -> None:
         self._ops = ops
-        self.has_converted = False
 
     def encode_all(
         self, values: Values, on_error: Callable[[ConfigError], None] | None = None
@@ -152,11 +147,9 @@ class ValueCodec:
 
     def _to_plain(self, value: object) -> object:
         if isinstance(value, RunState):
-            self.has_converted = True
             taken = value.taken if isinstance(value, ReusableState) else {}
             return {KIND: "state", "shared": taken | value.shared, "own": value.own}
         if is_device(value):
-            self.has_converted = True
             return {KIND: "device", "array": self._ops.to_host(cast(Array, value))}
         return _map_items(self._to_plain, value)
 

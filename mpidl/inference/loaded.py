@@ -270,7 +270,9 @@ class LoadedRun(LoadedModel):
         self.title = "custom" if meta.is_hand_built else self.config.model.name
         self.stored_models = meta.pretrained
         self.release = meta.release
-        self.batch_size = max(self.config.train.global_batch // self.config.train.micro_batches, 1)
+        self.batch_size = max(
+            self.config.train.global_batch // self.config.train.micro_batch_count, 1
+        )
         self.position = self._find_position()
 
     def build(self, meta: ckpt.Meta, path: Path, *, announce: bool) -> None:

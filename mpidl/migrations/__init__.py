@@ -32,6 +32,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 11): 12,
     ("checkpoint", 12): 13,
     ("checkpoint", 13): 14,
+    ("checkpoint", 14): "mpidl.migrations.checkpoint_14",
 }
 
 

@@ -63,6 +63,7 @@ FORMATS = {
             12: "0.12.0",
             13: "0.13.0",
             14: "0.14.0",
+            15: "0.15.0",
         },
     ),
     "sealed file": Format("files for recipients, see docs/guide/security.md", {1: "0.2.0"}),
@@ -112,9 +113,6 @@ def refuse(kind: str, version: Any, writer: Any = None) -> tuple[str, str]:
     return f"{what}, which {by} has written; {this}", f"install {by}, or a later one"
 
 
-_NOTED: set[str] = set()  # kinds of files: a run reads many of each
-
-
 def open_tree(
     kind: str, tree: Tree, current: int, where: str, error: type[MpidlError], otherwise: str = ""
 ) -> Tree:
@@ -135,9 +133,7 @@ def open_tree(
     if not is_old(kind, version):
         what, remedy = refuse(kind, version, tree.get("release"))
         raise error(what, file=where, remedy=remedy + otherwise)
-    migrated = migrate(kind, tree, current)
-    _note(kind, version, where)
-    return migrated
+    return migrate(kind, tree, current)
 
 
 def note_unread(kind: str, version: int, writer: str, where: str) -> None:
@@ -145,11 +141,3 @@ def note_unread(kind: str, version: int, writer: str, where: str) -> None:
     if not launcher.rank():
         what, remedy = refuse(kind, version, writer)
         logger.notice(f"{where} is not used: {what}; {remedy}")
-
-
-def _note(kind: str, version: int, where: str) -> None:
-    """Log the first migrated file of each format, on rank 0."""
-    if kind not in _NOTED and not launcher.rank():
-        _NOTED.add(kind)
-        release = FORMATS[kind].versions[version]
-        logger.notice(f"{where} is a {kind} of mpidl {release}, which is read as it is")

@@ -1,4 +1,4 @@
-"""Converts settings from mpidl 0.1.0 to 0.2.0, in TOML files, `--set` and checkpoints.
+"""Converts settings from mpidl 0.1.0 to 0.2.0, in TOML files and checkpoints.
 
 In 0.1.0, model options were in `model.options`, each strategy had a subsection, and compressor
 options were directly in `[sync]`. Settings files have no version, and may mix both forms.
@@ -28,6 +28,23 @@ VARIANTS = {
     "transport": {"messages": "parameter_server", "rma": "one_sided_server"},
 }
 LAMB_EPS = 1e-8  # 1e-6 since then
+RENAMED = {
+    "model": {"options", "synchronised"},
+    "train": {"label_smoothing"},
+    "sync": {*STRATEGIES, *COMPRESSION, *VARIANTS},
+}
+
+
+def list_renamed(tree: Tree) -> list[str]:
+    """Return the dotted names of the settings in a tree that only 0.1.0 had."""
+    sections = {name: tree.get(name) for name in RENAMED}
+    return [
+        f"{name}.{key}"
+        for name, section in sections.items()
+        if isinstance(section, Mapping)
+        for key in section
+        if key in RENAMED[name]
+    ]
 
 
 def migrate(tree: Tree) -> dict[str, Any]:

@@ -513,7 +513,7 @@ def note_small_batch_norm(
     """
     normalizes = any(layer.has_batch_statistics for layer in model.walk())
     if any(context.allgather_object(normalizes, bool)) and micro_batches > 1:
-        size = train.global_batch // train.micro_batches
+        size = train.global_batch // train.micro_batch_count
         logger.info(
             f"batch norm takes its statistics over micro-batches of {size} samples on each "
             "rank, so that the number of ranks changes the result; train.micro_batches = "

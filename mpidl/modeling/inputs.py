@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.config import Config, DataConfig
-from mpidl.config.defaults import apply_axis_defaults
+from mpidl.config.recommended import apply_recommended_data
 from mpidl.data.schema.axes import FieldAxes, channel_shape
 from mpidl.data.schema.field import Arrays, Field, Statistics, is_cut
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
@@ -128,7 +128,7 @@ def choose_task(
         DataError: The dataset lacks a field that the run needs.
         ConfigError: The model, the task or the loss does not fit the data.
     """
-    config = apply_axis_defaults(config)
+    config = apply_recommended_data(config)
     data = config.data
     where = ", ".join(data.folders)
     stored = choose_model_fields(manifest, config)
@@ -593,8 +593,8 @@ class Scale:
 
     Args:
         mean: One number, or one for each channel (the last axis).
-        std: A scalar, or one value per channel. With a scalar, only the first mean is used, as in
-            models trained by 0.3.0.
+        std: A scalar, or one value per channel. With a scalar, only the first mean is used, as
+            `data.legacy_inputs` requires.
     """
 
     def __init__(self, mean: ArrayLike, std: ArrayLike, ops: Ops) -> None:

@@ -66,9 +66,9 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
             )
         return measure_levels(reader, unmeasured)
 
-    if config.data.spatial_axes == "all" and not config.data.named_axes:
+    if config.data.spatial_axes == "all" and not config.data.arranges_axes:
         logger.info("data.spatial_axes has no effect without data.named_axes = true")
-    if not (config.data.named_axes or takes_channels_first(config)):
+    if not (config.data.arranges_axes or takes_channels_first(config)):
         if config.data.exact_levels:
             logger.info("data.exact_levels has no effect without data.named_axes = true")
         return {}
@@ -159,7 +159,7 @@ def build_task_and_model(
         raise explained from error
     keeps_order = resumed_orders == list_label_orders(task.spec)
     checks_planes = keeps_order or config.data.named_axes is not False
-    if volumes and _moves_last_axis(*built, is_certain=bool(config.data.named_axes)):
+    if volumes and _moves_last_axis(*built, is_certain=config.data.arranges_axes):
         built = build_for_volumes() or built
     elif checks_planes and _returns_planes_first(*built, manifest.fields):
         corrected = None
@@ -236,7 +236,7 @@ def _with_setting(
         advice = 'data.layout = "axes" turns time steps into channels'
     elif takes_channels_first(config):
         return error
-    elif config.data.named_axes and arrange_fields(config, features, labels, volumes=False):
+    elif config.data.arranges_axes and arrange_fields(config, features, labels, volumes=False):
         advice = AS_STORED
     else:
         return error

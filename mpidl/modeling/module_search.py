@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, cast
 from msgspec import structs
 
 from mpidl.config import Config
-from mpidl.config.defaults import has_default
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DryRunError, Reason, find_reason
 from mpidl.log import logger
@@ -134,7 +133,7 @@ class InterfaceSearch:
             packs=packs,
             samples=self.samples,
             scalar_fields=scalars or single,
-            may_repeat=has_default(self.config.defaults, "repeated_dry_run"),
+            may_repeat=True,
         )
         broadcasting = None  # a model that takes (n, 1), but seems to be written for (n,)
         errors: dict[Scalars, ConfigError] = {}

@@ -42,15 +42,14 @@ POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantitie
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
 
 
-def choose_metric(task: Task, loss: str, best: str, inspects: bool | None) -> str:
+def choose_metric(task: Task, loss: str, best: str) -> str:
     """Return the metric that decides: `best` if baselines have it, or else a usual one.
 
     Args:
         loss: The name of the run's loss.
         best: The metric that selects the best checkpoint.
-        inspects: The value of `train.inspect_metrics`.
     """
-    return _choose_among(isolate_metrics(task, inspects).metric_names, best, loss)
+    return _choose_among(isolate_metrics(task).metric_names, best, loss)
 
 
 def _choose_among(known: Collection[str], best: str, loss: str = "") -> str:
@@ -331,7 +330,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     def record(self) -> dict[str, Any]:
         """Return the comparison for --json and `Run.baselines`; empty if there are no baselines.
 
-        All keys but "result" are those of 0.8.0, which knew no test set and no "undecided".
+        Only the key "result" has the test set and the verdict "undecided".
         """
         if not self.baselines:
             return {}

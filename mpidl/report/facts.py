@@ -21,6 +21,7 @@ from mpidl.errors import DataError, MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import Flight
 from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.migrations.run_settings import open_record
 from mpidl.migrations.stamps import read_versioned
 from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.options import full_names
@@ -85,15 +86,10 @@ def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
     """
     try:
         raw = read_versioned(folder / "config.json")
-        config = decode_json(raw, dict[str, Any])
-        sections = {name: value for name, value in config.items() if name != "defaults"}
-        decode_tree(sections, dict[str, dict[str, Any]])
+        config = open_record(decode_json(raw, dict[str, Any]))
+        decode_tree(config, dict[str, dict[str, Any]])
     except (OSError, ValueError, RecursionError) as error:  # includes msgspec's errors
         raise _not_a_run(folder, error) from error
-    if "options" in config.get("model", {}):
-        from mpidl.migrations import settings_1  # for runs of 0.1.0
-
-        config = settings_1.migrate_all(config)
     return dict(full_names(locate_inputs(config, folder, cwd_first=True) if locate else config))
 
 

@@ -5,7 +5,6 @@ Concepts and the modules that own them:
 * Fitted transforms: `transforms.py`; `mpidl/modeling/transforms`.
 """
 
-from mpidl.compat import provide_former_names
 from mpidl.task.base import Scored, Task, TaskData, regrid
 from mpidl.task.choice import AUTO, TASKS, TaskConfig, check_loss
 from mpidl.task.metrics import (
@@ -37,5 +36,3 @@ __all__ = [
     "is_share",
     "regrid",
 ]
-
-provide_former_names(__name__)

@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 
 from mpidl.backend import accumulator
 from mpidl.comm.transport import is_device
-from mpidl.compat import provide_former_names
 from mpidl.data.schema.column_units import describe_other_units, list_units
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
@@ -669,6 +668,3 @@ def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
     if target.shape[:rank] == old:
         target = replace(target, shape=(*new, *target.shape[rank:]))
     return type(task)(task.options, replace(spec, features=features, target=target))
-
-
-provide_former_names(__name__)

@@ -10,7 +10,7 @@ import numpy as np
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError
 from mpidl.nn import LOSSES
-from mpidl.options import OneOf, Place, Section
+from mpidl.options import OneOf, Section
 from mpidl.registry import Choice, Registry
 from mpidl.task.base import Task
 from mpidl.task.distill import DistillConfig
@@ -78,15 +78,6 @@ class TaskConfig(Choice, frozen=True):
     def _has_open_options(self) -> bool:
         """Whether `normalize` is set for a task that is not named; see `Config.read_values`."""
         return self.name == AUTO and hasattr(self.options, "normalize")
-
-    @classmethod
-    def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:
-        if (key, name) == ("normalize", AUTO) and value is False:
-            place.note(
-                'task.normalize has no effect: add task.name = "regression", or defaults = "0.10"'
-            )
-        else:
-            super()._unused(key, value, name, place, known)
 
     def _options_for(self, task: str) -> Section:
         if task == CUSTOM_LOSS != self.name:

@@ -54,7 +54,7 @@ class Regression(Task):
 
         Attributes:
             normalize: Train on (target - mean) / std, using the dataset's statistics (per channel
-                if available). With `defaults = "0.10"`, it also applies if `task.name` is "auto".
+                if available). It also applies if `task.name` is "auto".
         """
 
         normalize: bool = True

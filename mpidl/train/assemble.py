@@ -49,11 +49,6 @@ from mpidl.modeling.build import (
 from mpidl.modeling.custom_loss import (
     parameter_layers,
 )
-from mpidl.modeling.fields.former_axes import (
-    warn_of_former_axes,
-    warn_of_rearranged_weights,
-    warn_of_staggered_axes,
-)
 from mpidl.modeling.inputs import Inputs, choose_task, read_learned_grids
 from mpidl.modeling.matching import (
     Levels,
@@ -92,7 +87,7 @@ from mpidl.train.optimization.build import (
     find_configuring_layer,
 )
 from mpidl.train.optimization.tables import select_sparse_tables
-from mpidl.train.state.former_release import NEW_RUN, SavedChoices, kernels_of_run
+from mpidl.train.state.kept_choices import NEW_RUN, SavedChoices, kernels_of_run
 from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.torch_flags import prepare_cublas
 from mpidl.usercode.code import is_code
@@ -199,7 +194,7 @@ def _constructing_for_run(config: Config, ranks: int) -> AbstractContextManager[
         external = False
     passes = ranks
     if train.sets_micro_batches:
-        passes = max(ranks, train.micro_batches)
+        passes = max(ranks, train.micro_batch_count)
     is_stage_2 = config.sync.strategy == "zero" and getattr(config.sync.options, "stage", 0) == 2
     return constructing(
         seed=train.seed,
@@ -423,15 +418,9 @@ def _build_standard_model(
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
-        if context.is_root and config.data.spatial_axes:
-            warn_of_staggered_axes(config, reader.manifest)
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
-        if context.is_root and config.model.weights:
-            warn_of_rearranged_weights(config, task)
-        if context.is_root and not config.data.spatial_axes and config.data.named_axes is not False:
-            warn_of_former_axes(task, readers_of(reader)[0].manifest)
     if saved.statistics is not None:
         fields = reader.manifest.fields
         task = task._copy_with_input_spec(keep_saved_rounding(task.spec, saved.statistics, fields))

@@ -196,7 +196,9 @@ def _build_loss(
             logger.warning(warning)
     if loss.is_own and task.spec.target.weights:
         logger.info("data.spatial_weights applies to the metrics, but not to a custom loss")
-    if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):
+    if context.is_root and (
+        text := describe_split(loss, config.train.micro_batch_count, context.size)
+    ):
         logger.warning(f"{config.loss.name}: {text}")
     loss.runtime = model.runtime
     return loss

@@ -18,18 +18,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from mpidl.comm.context import Context
-from mpidl.compat.differences import PLATEAU_EVALUATIONS, ROUNDED_MICRO_BATCHES
 from mpidl.config import Config
-from mpidl.config.defaults import apply_defaults, has_default, warn_of_difference
 from mpidl.config.plan import rounds_micro_batches
+from mpidl.config.recommended import apply_recommended, assign_settings, fill_unset, read_setting
 from mpidl.config.transforms import settle_transforms
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
 from mpidl.modeling.matching import list_label_orders
-from mpidl.step import passes_per_rank
-from mpidl.sync import AsynchronousStrategy
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.task import InputSpec
@@ -38,12 +35,12 @@ from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
 from mpidl.train.micro_batches import BY_DEFAULT
 from mpidl.train.observers.events import Observers
-from mpidl.train.state.former_release import (
+from mpidl.train.state.kept_choices import (
+    KEPT,
     SavedChoices,
-    follow_defaults,
+    follow_choices,
     follow_micro_batches,
-    follow_seeds,
-    has_former_axes,
+    follow_weights,
     read_kept_settings,
     read_label_orders,
     read_other_grids,
@@ -70,9 +67,8 @@ class Assembler:
         self._context = context
         self._micro_batches = config.train.micro_batches  # chosen by `assemble` if it is not set
         self._rounds = rounds_micro_batches(config.train)
-        self._legacy_seeds = config.data.legacy_seeds
-        self._defaults = config.defaults
-        self._has_former_axes = False  # of the run to resume, which 0.8.0 would correct
+        self._new_run = follow_weights(config, context)
+        self._chosen = self._new_run  # has the values of `KEPT` to build with
         self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
         self._saved_transforms: InputTransforms | None = None
@@ -82,19 +78,18 @@ class Assembler:
         self._grids: StoredGrids | None = None  # of the run to resume
         self._has_built = False
         if may_resume:
-            self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
+            self._saved_micro_batches, choices = read_kept_settings(config, context)
+            if choices:
+                self._chosen = fill_unset(config, choices)
 
     def build(self, config: Config, observers: Observers) -> tuple[Config, Parts]:
         """Build the components, and return `config` with the settings that they use."""
         train = replace(
             config.train, micro_batches=self._micro_batches, round_micro_batches=self._rounds
         )
-        data = replace(config.data, legacy_seeds=self._legacy_seeds)
-        config = replace(config, train=train, data=data, defaults=self._defaults)
+        kept = {name: read_setting(self._chosen, name) for name in KEPT}
         with self._context.fail_together("applying the defaults"):
-            config = apply_defaults(config, self._original)
-        if self._has_former_axes:
-            config = replace(config, data=replace(config.data, named_axes=False))
+            config = apply_recommended(assign_settings(replace(config, train=train), kept))
         if self._active_transforms is not None:
             config = settle_transforms(config, self._active_transforms, self._original)
         saved = SavedChoices(
@@ -106,9 +101,6 @@ class Assembler:
         )
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
-        is_quiet = has_default(self._original.defaults, "no_upgrade_warnings")
-        if is_quiet and isinstance(parts.strategy, AsynchronousStrategy):
-            parts.strategy._corrections.warns = False  # 0.5.0 cannot have run these settings
         if not self._has_built:
             note_synchronized_batch_norm(config.model, parts.model, parts.strategy)
         self._has_built = True
@@ -117,23 +109,19 @@ class Assembler:
     def revise_for_new_run(self, parts: Parts) -> bool:
         """Drop the settings of the earlier run in the output directory."""
         self._saved_micro_batches = 0
-        return self._revise(parts, self._count_of_new_run(parts), self._original)
+        return self._revise(parts, self._count_of_new_run(parts), self._new_run)
 
     def revise_for_resume(self, parts: Parts, file: Path | None) -> bool:
         """Adopt the settings of the checkpoint `file`, or of the newest checkpoint or snapshot."""
-        saved = follow_seeds(self._original, self._context, file, in_memory=True)
+        saved = follow_choices(self._original, self._context, file, in_memory=True)
         saved = follow_micro_batches(saved, self._context, file, in_memory=True)
-        saved = follow_defaults(saved, self._context, file, in_memory=True)
-        count = parts.plan.config.train.micro_batches
+        count = parts.plan.config.train.micro_batch_count
         if saved.train.sets_micro_batches:
-            count = saved.train.micro_batches
+            count = saved.train.micro_batch_count
         if count != self._count_of_new_run(parts):
             logger.info(f"train.micro_batches = {count}, as in the run to resume")
         self._micro_batches = count
         self._rounds = rounds_micro_batches(saved.train)
-        is_corrected = parts.task.spec.has_permutations and self._original.data.named_axes is None
-        if is_corrected and has_former_axes(self._original, self._context, file):
-            self._has_former_axes = not has_default(saved.defaults, "data.named_axes")
         spec = parts.task.spec
         fields = parts.data.train.manifest.fields
         rounded = read_other_rounding(self._original, spec, fields, self._context, file)
@@ -143,21 +131,21 @@ class Assembler:
         self._active_transforms = read_resumed_transforms(self._original, self._context, file)
         has_others = self._active_transforms not in (None, parts.task.spec.fitted.settings)
         is_outdated = self._revise(parts, count, saved)
-        if len(parts.task.spec.target.shape) > 2:  # 0.8.0 has transposed some cubes
+        if len(parts.task.spec.target.shape) > 2:  # a run may have transposed its cubes
             self._label_orders = read_label_orders(self._original, self._context, file)
             is_outdated |= self._label_orders not in ([], list_label_orders(parts.task.spec))
         if grids := read_other_grids(self._original, parts.task.spec, self._context, file):
             self._grids = grids
             is_outdated = True
-        return is_outdated or self._has_former_axes or bool(transforms or rounded) or has_others
+        return is_outdated or bool(transforms or rounded) or has_others
 
     def revise_for_memory(self, parts: Parts) -> bool:
         """Split the batch after all, if the one micro-batch that was chosen is too large."""
-        if parts.unsplit_reason == BY_DEFAULT and parts.plan.workers >= self._micro_batches:
+        if parts.unsplit_reason == BY_DEFAULT and parts.plan.workers >= self._split_count:
             return False  # the split would not make a pass smaller
         if not parts.unsplit_reason or fits_memory(parts):
             return False
-        self._micro_batches = int(self._original.train.micro_batches)
+        self._micro_batches = self._original.train.micro_batch_count
         self._rounds = self._original.train.round_micro_batches is not False
         logger.routed_warning(
             f"one micro-batch does not fit into memory, so train.micro_batches is "
@@ -188,34 +176,29 @@ class Assembler:
         )
         return True
 
+    @property
+    def _split_count(self) -> int:
+        return self._micro_batches or self._original.train.micro_batch_count
+
     def _count_of_new_run(self, parts: Parts) -> int:
-        return 1 if parts.unsplit_reason else self._micro_batches
+        return 1 if parts.unsplit_reason else self._split_count
 
     def _revise(self, parts: Parts, count: int, wanted: Config) -> bool:
         train = parts.plan.config.train
         is_outdated = (count, self._rounds) != (train.micro_batches, train.round_micro_batches)
-        is_outdated |= wanted.data.legacy_seeds != self._legacy_seeds
-        is_outdated |= wanted.defaults != self._defaults
-        self._legacy_seeds = wanted.data.legacy_seeds
-        self._defaults = wanted.defaults
-        return is_outdated
+        self._chosen = wanted
+        built, needed = parts.plan.config, apply_recommended(wanted)
+        # An unset flag acts like a false one.
+        return is_outdated or any(
+            (read_setting(built, name) or None) != (read_setting(needed, name) or None)
+            for name in KEPT
+        )
 
     def log_notes(self, parts: Parts) -> None:
-        """Log the notes on the settings, and warn of those that 0.6.0 has applied differently."""
+        """Log the notes on the settings."""
         _log_setting_notes(parts)
         for text in find_costs(parts, sets_micro_batches=self._original.train.sets_micro_batches):
             logger.info(text)
-        if not self._context.is_root:
-            return
-        plan = parts.plan
-        train = plan.config.train
-        has_plateau = parts.has_schedule and plan.config.optim.schedule == "plateau"
-        if has_plateau and plan.count_validations(plan.last_step) > plan.last_step // parts.steps:
-            warn_of_difference(plan.config, PLATEAU_EVALUATIONS, "train.validate_every")
-        is_rounded = plan.passes != passes_per_rank(train.micro_batches, plan.workers)
-        is_implicit = self._original.train.round_micro_batches is None
-        if is_rounded and is_implicit and self._original.train.sets_micro_batches:
-            warn_of_difference(plan.config, ROUNDED_MICRO_BATCHES, "train.micro_batches")
 
 
 def _log_setting_notes(parts: Parts) -> None:

@@ -110,9 +110,7 @@ def read_spec(text: str) -> Spec:
     overrides = [f"sync.strategy={name}"]
     for pair in pairs:
         key = pair.partition("=")[0]
-        # options of 0.1.0, which choose another strategy now, are known by their former names
-        section = f"sync.{name}." if key in ("mode", "transport") else "sync."
-        overrides.append(pair if "." in key else section + pair)
+        overrides.append(pair if "." in key else f"sync.{pair}")
     return Spec(text, name, tuple(overrides))
 
 

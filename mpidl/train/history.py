@@ -58,7 +58,7 @@ def store_ranges(parts: Parts) -> None:
     config = parts.plan.config
     if config.privacy.is_on or config.data.custom_splits:
         return
-    # Reading a few rows of a large dataset of 0.5.0 would hash each of their shards.
+    # Reading a few rows of a large dataset without block checksums would hash each of their shards.
     readers = readers_of(parts.data.train)
     if any(reader.verifies_on_read and not reader.manifest.shards[0].index for reader in readers):
         return

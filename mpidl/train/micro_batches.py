@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from mpidl.backend import Ops
 from mpidl.config import Config
-from mpidl.config.defaults import has_default
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import MpidlError
 from mpidl.messages import list_names
@@ -22,7 +21,7 @@ from mpidl.usercode.code import SHIPPED
 from mpidl.usercode.construction import construction_options
 
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
-BY_DEFAULT = "the defaults select one pass per rank"
+BY_DEFAULT = "the default is one pass per rank"
 
 
 def with_micro_batches(config: Config, count: int, rounds: bool | None = None) -> Config:
@@ -33,7 +32,7 @@ def with_micro_batches(config: Config, count: int, rounds: bool | None = None) -
     """
     if rounds is None:
         rounds = rounds_micro_batches(config.train)
-    train = replace(config.train, micro_batches=int(count), round_micro_batches=rounds)
+    train = replace(config.train, micro_batches=count, round_micro_batches=rounds)
     return replace(config, train=train)
 
 
@@ -52,7 +51,7 @@ def choose_micro_batches(
         The configuration, and the reason if a new run uses one micro-batch instead of the default.
     """
     if config.train.sets_micro_batches:
-        return with_micro_batches(config, config.train.micro_batches), ""
+        return with_micro_batches(config, config.train.micro_batch_count), ""
     reason = ""
     if _may_be_unsplit(config):
         reason = _agree(data, _find_reason(model))
@@ -62,7 +61,7 @@ def choose_micro_batches(
             reason = _agree(data, BY_DEFAULT if prefers_one_pass(config) else "")
         if 0 < saved <= config.train.global_batch:
             return with_micro_batches(config, saved), reason
-    return with_micro_batches(config, 1 if reason else config.train.micro_batches), reason
+    return with_micro_batches(config, 1 if reason else config.train.micro_batch_count), reason
 
 
 def _may_be_unsplit(config: Config) -> bool:
@@ -70,13 +69,13 @@ def _may_be_unsplit(config: Config) -> bool:
 
 
 def prefers_one_pass(config: Config) -> bool:
-    """Return whether `defaults` gives a new run one pass per rank, whatever its model does.
+    """Return whether a new run makes one pass per rank, whatever its model does.
 
     Fine-tuning keeps its micro-batches, because memory is usually its limit.
     """
     if config.train.sets_micro_batches or config.model.name in SHIPPED:
         return False
-    if not (_may_be_unsplit(config) and has_default(config.defaults, "one_pass")):
+    if not _may_be_unsplit(config):
         return False
     return not config.model.weights or _is_stored_instance(config.model.weights)
 

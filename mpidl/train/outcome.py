@@ -16,7 +16,6 @@ import msgspec
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.config.defaults import ties_within_rounding
 from mpidl.data.admission import readers_of
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.errors import DataError, MpidlError
@@ -29,7 +28,6 @@ from mpidl.modeling.baselines.fitting import (
     fit_median,
     has_baselines,
 )
-from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.modeling.baselines.scoring import (
     Baseline,
     BaselineScorer,
@@ -109,9 +107,7 @@ class OutcomeObserver(Observer):
         if self._keeper is not None or config.train.baselines:
             evaluator.on_batch = self._add
         if config.train.baselines:
-            self._metric = choose_metric(
-                parts.task, config.loss.name, parts.task.best, config.train.inspect_metrics
-            )
+            self._metric = choose_metric(parts.task, config.loss.name, parts.task.best)
             self._follow_errors(self._split, evaluator)
             if evaluator.final_test is not None:
                 self._follow_errors("test", evaluator.final_test)
@@ -258,7 +254,6 @@ class OutcomeObserver(Observer):
                 errors = self._find_errors(step)
                 stored = COMPARISON.read(self._folder)
                 fitted = self._fit(stored, reason)
-                self._note_ignored_groups()
         (fitted,) = context.bcast_object((fitted,), tuple[FittedBaselines | None])
         assert self._parts.evaluator is not None
         baselines = self._score(self._split, self._parts.evaluator, fitted, errors, should_stop)
@@ -285,17 +280,6 @@ class OutcomeObserver(Observer):
                     leaks=[] if reason else self._list_leaks(),
                 )
         return context.bcast_object(comparison, BaselineComparison)
-
-    def _note_ignored_groups(self) -> None:
-        data = self._config.data
-        if data.use_groups is not None or self._split in data.custom_splits:
-            return
-        assert self._parts.evaluator is not None
-        if read_sample_groups(self._parts.evaluator.reader) is not None:
-            logger.info(
-                "the verdict ignores the groups of the split, so its interval may be too narrow; "
-                "data.use_groups = true accounts for them"
-            )
 
     def _identify(self, reason: str) -> str:
         assert self._parts.evaluator is not None
@@ -331,7 +315,6 @@ class OutcomeObserver(Observer):
                 self._parts.task,
                 self._parts.data.train,
                 use_groups=use_groups,
-                defaults=self._config.defaults,
             )
             is_absolute = self._metric == ("log_mae" if self._parts.task._target_log else "mae")
             if is_absolute and isinstance(self._parts.task, Regression):
@@ -352,7 +335,7 @@ class OutcomeObserver(Observer):
         if fitted is None or split in self._config.data.custom_splits:
             return []
         test = self._errors[split].test
-        scorer = BaselineScorer(test, fitted, self._config.train.inspect_metrics)
+        scorer = BaselineScorer(test, fitted)
         names = test.task.spec.field_names
         with scorer.noting_failure(), closing(evaluator.reader.reopen(names)) as reader:
             samples = CheckedReader(reader, test.task.missing_in(reader.fields), self._context)
@@ -370,7 +353,7 @@ class OutcomeObserver(Observer):
     ) -> BaselineComparison:
         task = self._errors[split].test.task
         comparison = BaselineComparison.of(task, quality, baselines, self._metric)
-        ignores_rounding = ties_within_rounding(self._config.defaults, self._config.train.precision)
+        ignores_rounding = self._config.train.precision != "float64"
         return msgspec.structs.replace(
             comparison, split=split, step=step, ignores_rounding=ignores_rounding
         )
@@ -381,7 +364,7 @@ class OutcomeObserver(Observer):
             return []
         held_out = {str(split): place for split, place in data.held_out.items()}
         used = self._task.spec.field_names
-        return list_leaks(Path(data.folders[0]), held_out, used, defaults=self._config.defaults)
+        return list_leaks(Path(data.folders[0]), held_out, used)
 
     def _store_pictures(self, comparison: BaselineComparison) -> None:
         """Write the pictures of this job's best evaluation. Collective."""

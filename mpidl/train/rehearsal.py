@@ -22,7 +22,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm.binding import Cores
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig, Config, SyncConfig
-from mpidl.config.defaults import apply_defaults
+from mpidl.config.recommended import apply_recommended
 from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import CheckpointError, wrap
 from mpidl.log import logger
@@ -34,7 +34,7 @@ from mpidl.parallel.samples import RankInGroup
 from mpidl.sync import RunInfo, Strategy, SynchronousStrategy
 from mpidl.train.assemble import Parts, assemble_on, open_data
 from mpidl.train.micro_batches import plan_micro_batches
-from mpidl.train.state.former_release import follow_checkpoint, using_resumed_base
+from mpidl.train.state.kept_choices import follow_checkpoint, using_resumed_base
 from mpidl.train.state.position import choose_best_metric
 from mpidl.train.state.restorer import Restorer
 
@@ -136,7 +136,7 @@ def rehearse(config: Config, ranks: int, *, on_gpus: bool) -> Iterator[Parts]:
 
 def _rehearse(config: Config, context: Context, *, on_gpus: bool) -> Iterator[Parts]:
     wanted = replace(config, parallel=config.parallel.over(context.size))
-    wanted = apply_defaults(follow_checkpoint(wanted, context, resumes=True))
+    wanted = apply_recommended(follow_checkpoint(wanted, context, resumes=True))
     wanted = plan_micro_batches(wanted, on_gpus=True) if on_gpus else wanted
     config = replace(wanted, stage=StageConfig(), data=replace(wanted.data, workers=0))
     if config.data.driver.startswith("mpio"):  # check that it applies, but read without it

@@ -2,8 +2,8 @@
 
 * It evaluates after each epoch, every `train.validate_every` steps, and after its last step. A
   model that starts as a linear fit is also evaluated before its first step.
-* With `train.validate_epochs`, only some epochs end with an evaluation. `defaults = "0.14"` selects
-  at most 100 of many short epochs, unless a setting or the user's code may count them.
+* With `train.validate_epochs`, only some epochs end with an evaluation. By default, at most 100 of
+  many short epochs do, unless a setting or the user's code may count them.
 * It saves after each of these evaluations, even without a validation set, and when it is stopped.
 * In between, it saves every `checkpoint.every_steps` steps and `checkpoint.every_minutes` minutes.
 * It saves at each epoch's end whose step is a multiple of `checkpoint.keep_every`.

@@ -83,7 +83,7 @@ def place(
             current_operation().stored_copies.add(copy)
     stored = _keep_source(request.x, stored, wish, context)
     if is_default_split(request.test) and is_default_split(request.validation):
-        # The folder stays named "test": runs of earlier releases resume on the same stored samples.
+        # The folder stays named "test": stored runs resume on the same stored samples.
         return replace(stored, validation=stored.test, test=None)
     return stored
 

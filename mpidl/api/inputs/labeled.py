@@ -11,11 +11,10 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.api.inputs.labels import LABEL, Coding, read_labels
-from mpidl.config.defaults import has_default
 from mpidl.data.formats import open_source
 from mpidl.data.opener.conversion import convert_dataset, find_result_kind
 from mpidl.data.opener.file import FileResults, with_results
-from mpidl.data.schema.plan import OPEN, has_parts_of_0_13
+from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.axes import auxiliary
 from mpidl.data.sources.source import Roles, Source
 from mpidl.data.sources.variables import VariableOptions, choose_variables, describe_variables
@@ -24,11 +23,6 @@ from mpidl.task import InputSpec
 
 if TYPE_CHECKING:
     from xarray import Dataset
-
-AS_DICT = (
-    "x is read as a plain dict, although the names or coordinates of its axes give other samples; "
-    'to use them, train with defaults="0.13"'
-)
 
 
 def is_xarray_dataset(x: object) -> bool:
@@ -54,17 +48,9 @@ def fails_as_dict(dataset: Dataset, y: Any) -> bool:
     return len(lengths) > 1 or () in lengths
 
 
-def expects_axes(spec: InputSpec, defaults: str | None) -> bool:
+def expects_axes(spec: InputSpec) -> bool:
     """Return whether a trained model reads a Dataset by its axes, even if a dict would fit."""
-    if spec.plan is None or not any(array.axes for array in spec.plan.arrays.values()):
-        return False
-    return has_parts_of_0_13(spec.plan) or has_default(defaults, "xarray_axes")
-
-
-def has_mixed_axes(dataset: Dataset, y: object) -> bool:
-    """Return whether arrays with the same dimensions have them in different orders."""
-    orders = {tuple(getattr(array, "dims", ())) for array in (*dataset.values(), y)}
-    return len(orders) > len(set(map(frozenset, orders)))
+    return spec.plan is not None and any(array.axes for array in spec.plan.arrays.values())
 
 
 class LabeledSamples:

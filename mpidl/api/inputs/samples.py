@@ -21,10 +21,8 @@ from mpidl.api.inputs.arrays import (
     with_channels_last,
 )
 from mpidl.api.inputs.labeled import (
-    AS_DICT,
     LabeledSamples,
     fails_as_dict,
-    has_mixed_axes,
     is_xarray_dataset,
 )
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, LabelSummary, agree, read_labels
@@ -38,7 +36,6 @@ from mpidl.data.schema.field import GIVEN_AS, Arrays, FieldMetadata, Reference
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import DataError
-from mpidl.log import logger
 from mpidl.storage import temporary_file
 
 ARRAYS = (np.ndarray, list, tuple, Mapping)
@@ -78,7 +75,7 @@ class SampleOptions:
     tokens: bool = False
     integers: bool = False
     reading: Mapping[str, Any] | None = None
-    uses_axes: bool = False
+    uses_axes: bool = True
     reader: Callable[[Pair, SampleOptions, Context], tuple[Source, Coding]] | None = None
     marks_columns: bool = False
     needs_labels: bool = True
@@ -227,7 +224,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         with context.fail_together(f"opening {pair.x}"):
             return _open_file(Path(pair.x), pair.y, wish)
     with context.fail_together("reading x and y"):
-        if labeled := _find_labeled(pair, wish, warns=context.is_root):
+        if labeled := _find_labeled(pair, wish):
             labels = labeled.labels
             check_complete(features, labels, missing=wish.missing)
         elif pair.x is not None:
@@ -262,15 +259,13 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         return source, coding
 
 
-def _find_labeled(pair: Pair, wish: SampleOptions, *, warns: bool) -> LabeledSamples | None:
+def _find_labeled(pair: Pair, wish: SampleOptions) -> LabeledSamples | None:
     """Return the samples of an `xarray.Dataset`, unless it is read as a plain dict."""
     if wish.tokens or not is_xarray_dataset(pair.x):
         return None
     if wish.uses_axes or wish.reading or fails_as_dict(*pair):
         options = {"missing": wish.missing, "real_labels": wish.task == "regression"}
         return LabeledSamples(*pair, {**options, **(wish.reading or {})})
-    if warns and has_mixed_axes(*pair):
-        logger.warning(AS_DICT)
     return None
 
 

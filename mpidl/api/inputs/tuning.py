@@ -17,9 +17,8 @@ from mpidl.api.inputs.samples import Pair, SampleOptions, read_samples
 from mpidl.comm.context import Context
 from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.schema.column_units import is_same_unit
-from mpidl.data.schema.field import Field, Statistics, is_cut
+from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.inference.custom.as_trained import compare_units
@@ -27,27 +26,19 @@ from mpidl.inference.inputs.entrance import (
     NORMALIZED_FOR,
     ModelOpener,
     open_new,
-    warn_of_skipped_function,
 )
 from mpidl.log import logger, route_messages
-from mpidl.modeling.by_name import describe_other_axes, replace_codes, warn_of_other_labels
+from mpidl.modeling.by_name import warn_of_other_labels
 from mpidl.task import FieldSpec, InputSpec
-
-SCANNED_VALUES = 1 << 22  # at a time, in the search for codes
 
 
 class TuningReader:
-    """Reads each split of one call.
+    """Reads each split of one call."""
 
-    Args:
-        is_newest: Whether the defaults read all files like the training data. Earlier ones do so
-            only if a file cannot be read on its own, or holds the codes of --missing-value.
-    """
-
-    def __init__(self, spec: InputSpec, is_newest: bool, resources: ExitStack) -> None:
-        self._spec, self._is_newest, self._resources = spec, is_newest, resources
+    def __init__(self, spec: InputSpec, resources: ExitStack) -> None:
+        self._spec = spec
+        self._resources = resources
         self._opener = ModelOpener(spec, None)
-        self._keeps_plan = is_newest
 
     def read(self, pair: Pair, wish: SampleOptions, context: Context) -> tuple[Source, Coding]:
         """Replace `read_samples`. Collective."""
@@ -64,58 +55,29 @@ class TuningReader:
     def _read_alone(
         self, pair: Pair, wish: SampleOptions, context: Context
     ) -> tuple[Source, Coding]:
-        spec = self._spec
-        # Codes and other axes prove that reading the input on its own would be wrong.
-        has_other_axes = wish.uses_axes and bool(describe_other_axes(spec, pair.x))
-        is_first = self._is_newest or has_other_axes
-        if is_first and not wish.reading:
+        if not wish.reading:
             with suppress(DataError):
                 if result := self._read_as_trained(pair):
                     return result
         try:
-            source, coding = self._read_directly(pair, wish, context, uses_names=is_first)
+            source, coding = self._read_directly(pair, wish, context)
             for name, field in source.fields.items():
-                if (
-                    field.role == "feature"
-                    and source.samples
-                    and (known := self._find(name, field))
-                ):
+                known = self._find(name, field)
+                if field.role == "feature" and source.samples and known:
                     _require_shape(field, known)
         except DataError:
-            if not wish.reading and (result := self._read_as_trained(pair)):
+            if not wish.reading and (result := self._read_as_trained(pair)):  # or its error
                 return result
             raise
-        if not (is_first or wish.reading or spec.opener) and self._has_codes(source):
-            with suppress(DataError):
-                return self._read_as_trained(pair) or (source, coding)
-        if spec.opener and isinstance(pair.x, str | Path) and not self._is_newest:
-            warn_of_skipped_function(spec.opener, Path(pair.x))
         return source, coding
 
-    def _has_codes(self, source: Source) -> bool:
-        """Return whether an input has a number that the earlier run's --missing-value names."""
-        codes = {
-            name: self._spec._missing_codes[known.name]
-            for name, field in source.fields.items()
-            if (known := self._find(name, field)) and known.name in self._spec._missing_codes
-        }
-        if not codes:
-            return False
-        rows = max(1, SCANNED_VALUES // sum(math.prod(f.shape) for f in source.fields.values()))
-        for start, stop in split_ranges([(0, source.samples)], rows):
-            arrays = source.read(start, stop)
-            for name, numbers in codes.items():
-                if replace_codes(arrays[name], numbers) is not arrays[name]:
-                    return True
-        return False
-
     def _read_directly(
-        self, pair: Pair, wish: SampleOptions, context: Context, *, uses_names: bool
+        self, pair: Pair, wish: SampleOptions, context: Context
     ) -> tuple[Source, Coding]:
         x, y = pair
-        if self._is_newest and isinstance(x, str | Path):
+        if isinstance(x, str | Path):
             (x,) = self._resources.enter_context(self._opener.opening([Path(x)]))
-        elif uses_names and wish.uses_axes and (dataset := as_dataset(x, self._spec)) is not None:
+        elif wish.uses_axes and (dataset := as_dataset(x, self._spec)) is not None:
             with suppress(DataError):
                 return read_samples(Pair(dataset, y), wish, context)
         if not (wish.uses_axes and is_xarray_dataset(x)):
@@ -130,7 +92,6 @@ class TuningReader:
         paths, opener = [file.path], self._opener
         opening = open_new(spec, paths, None, file.options, scored=is_scored, function=opener)
         source = replace(cast(Source, self._resources.enter_context(opening).source), notes=())
-        self._keeps_plan |= isinstance(pair.x, str | Path)
         if names := spec.target.class_names:
             labels = {n: structs.replace(f, class_names=names) for n, f in source.labels.items()}
             source = fit_to_fields(source, labels, str(file.path))
@@ -141,9 +102,9 @@ class TuningReader:
         fields = dict(manifest.fields)
         for name, field in manifest.fields.items():
             if known := self._find(name, field):
-                fields[name] = _described_as(field, known, names_columns=self._is_newest)
+                fields[name] = _described_as(field, known)
         plan = manifest.plan
-        if self._spec.plan and self._keeps_plan:
+        if self._spec.plan:
             plan = structs.replace(plan or self._spec.plan, opener=self._spec.opener)
         return structs.replace(manifest, fields=fields, plan=plan)
 
@@ -164,11 +125,11 @@ def _require_shape(field: Field, spec: FieldSpec, *, agreed: bool = False) -> No
         )
 
 
-def _described_as(field: Field, spec: FieldSpec, *, names_columns: bool) -> Field:
+def _described_as(field: Field, spec: FieldSpec) -> Field:
     """Return `field` with the columns, the mean and the standard deviation of the earlier model."""
     _require_shape(field, spec, agreed=True)
     # Without their columns, windows would count as gray images.
-    if spec.columns and not field.columns and (names_columns or is_cut(spec)):
+    if spec.columns and not field.columns:
         field = structs.replace(field, columns=spec.columns, reference=spec.reference)
     if not is_same_unit(field.units or "", spec.units or ""):
         field = structs.replace(

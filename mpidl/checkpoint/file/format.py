@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
@@ -21,30 +20,15 @@ from numpy.typing import NDArray
 
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.data.schema.plan import (
-    has_grid_selection,
-    has_parts_of_0_10,
-    has_parts_of_0_13,
-    has_selection,
-)
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files.decoding import decode_tree
-from mpidl.models.defaults import shorten
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
-from mpidl.usercode.code import is_code
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 14  # `FEATURES` lists what each version adds
-LOG_VERSION = 13  # also written for a hand-built model with logarithmic scales
-LOOP_STATE_VERSION = 12  # also written for a loop's other networks, device arrays and schedules
-SPATIAL_VERSION = 11
-HAND_BUILT_VERSION = 10  # also written for hand-built models
-SHARED_FILES_VERSION = 6  # also written for files of frozen weights, and for custom loops
-BUILT_IN_VERSION = 4  # earlier ones: see mpidl.migrations
-COMPATIBLE_VERSIONS = range(BUILT_IN_VERSION, VERSION + 1)  # read without a migration
+VERSION = 15  # earlier ones: see mpidl.migrations
 SUFFIX = ".h5"
 BEST = f"best{SUFFIX}"
 NAN_FILE = f"nan{SUFFIX}"  # a commit of `State` with NaN weights, from which no job resumes
@@ -56,7 +40,6 @@ AVERAGE = f"optimizer.{EMA}"  # the moving average of "parameters"
 # Run state: "rate.eval.BUFFER:START" is a parameter after a schedule-free optimizer's `eval`.
 EVALUATION_WEIGHTS = "eval"
 Buffers = dict[str, NDArray[Any]]
-Settings = Mapping[str, Any]  # as `Config.to_tree` returns them
 
 
 class PartChecksum(msgspec.Struct, frozen=True):
@@ -171,7 +154,7 @@ class Meta(msgspec.Struct, frozen=True):
         teacher: Checksum of the distillation teacher, if any.
         privacy: The differential privacy guarantee, if any.
         release: The mpidl version that wrote the checkpoint.
-        numbers: The scalars of the run state; used only for files of mpidl 0.1.0.
+        numbers: Further scalars of the run state, which only a migration sets.
         frozen: Name -> start of a frozen parameter in the state buffer.
         thawed: The value that `parameters` would have if no parameter were frozen.
         frozen_file: The separate file of frozen weights, if any. It holds the elements that the
@@ -225,11 +208,8 @@ class Meta(msgspec.Struct, frozen=True):
     def of(cls, config: dict[str, Any], step: int = 0, **fields: Any) -> Meta:
         """Return metadata of the current version, with empty values for the omitted fields."""
         empty: dict[str, Any] = {"epoch": 0, "epoch_step": 0, "best_score": None}
-        empty |= {"version": SHARED_FILES_VERSION, "inputs": {}, "parameters": {}, "metrics": {}}
-        fields = empty | fields
-        if (call := fields.get("module_call")) and call.is_contiguous is True:
-            fields["version"] = max(fields["version"], LOOP_STATE_VERSION)
-        return cls(step=step, config=config, **fields)
+        empty |= {"inputs": {}, "parameters": {}, "metrics": {}}
+        return cls(version=VERSION, step=step, config=config, **(empty | fields))
 
 
 @dataclass(frozen=True)
@@ -253,129 +233,6 @@ class DamagedCheckpoint(CheckpointError):
 
 class UntrustedCheckpoint(SecurityError):
     """A checkpoint has no valid signature of a trusted signer."""
-
-
-@dataclass(frozen=True)
-class VersionFeatures:
-    """The features that need a version of the format. A run needs it if it has any of them.
-
-    Attributes:
-        defaults: A value of the setting `defaults`.
-        keys: Settings as "section.key", whatever their values.
-        in_settings: Finds features that depend on the values of settings.
-        in_inputs: Finds features of the model's inputs and of their reading plan.
-    """
-
-    defaults: str = ""
-    keys: tuple[str, ...] = ()
-    in_settings: Callable[[Settings], bool] = lambda config: False
-    in_inputs: Callable[[InputSpec], bool] = lambda spec: False
-
-
-def _has_stencils(config: Settings) -> bool:
-    model = shorten(config.get("model", {}))
-    has_options = model.get("modes") == 0 or "stencil" in model or "pad_mode" in model
-    return model.get("name") == "fno" and has_options
-
-
-def _has_mlp_activation(config: Settings) -> bool:
-    model = shorten(config.get("model", {}))
-    return model.get("name") == "mlp" and "activation" in model
-
-
-def _has_values_of_0_13(config: Settings) -> bool:
-    return _has_mlp_activation(config) or config.get("backend", {}).get("name") == "gpu"
-
-
-def _has_named_statistics(config: Settings) -> bool:
-    data = config.get("data", {})
-    return any(isinstance(data.get(key), str | Mapping) for key in ("mean", "std"))
-
-
-def _has_axes_or_file_options(spec: InputSpec) -> bool:
-    plan = spec.plan
-    if plan and (plan.files or (plan.series and plan.series.within is not None)):
-        return True
-    return any(field.axes for field in (*spec.features, *spec.target.fields))
-
-
-def _has_loss_facts(spec: InputSpec) -> bool:
-    packed = spec.packed
-    return bool(spec.target_form or (packed and (packed.index is None or packed.link)))
-
-
-def _has_custom_code(config: Settings) -> bool:
-    names = (config.get(section, {}).get("name") for section in ("model", "loss"))
-    has_dataset_object = str(config.get("data", {}).get("train")).startswith("<")
-    return has_dataset_object or any(map(is_code, names))
-
-
-# Never change the entry of a release.
-FEATURES = {
-    VERSION: VersionFeatures("0.14", ("train.validate_epochs",), in_inputs=_has_loss_facts),
-    LOG_VERSION: VersionFeatures(
-        "0.13",
-        ("data.log", "task.prediction"),
-        in_settings=_has_values_of_0_13,
-        in_inputs=lambda spec: bool(spec.opener or spec.interface) or has_parts_of_0_13(spec.plan),
-    ),
-    LOOP_STATE_VERSION: VersionFeatures("0.12"),
-    SPATIAL_VERSION: VersionFeatures(
-        "0.11",
-        ("data.ignore_rare_gaps", "data.spatial_axes", "data.use_groups"),
-        in_settings=_has_stencils,
-        in_inputs=lambda spec: spec.has_constants,
-    ),
-    HAND_BUILT_VERSION: VersionFeatures(
-        "0.10",
-        ("data.aligned_axes", "train.inspect_metrics", "model.series_channels_first"),
-        in_settings=lambda config: config.get("train", {}).get("precision") == "float64",
-        in_inputs=lambda spec: has_parts_of_0_10(spec.plan),
-    ),
-    9: VersionFeatures(
-        "0.9",
-        ("data.exact_levels", "data.by_position", "train.skip_nonfinite"),
-        in_inputs=lambda spec: bool(spec.grids) or has_grid_selection(spec.plan),
-    ),
-    8: VersionFeatures(
-        "0.8",
-        (
-            *("data.named_axes", "data.share_scales", "data.spatial_weights"),
-            *("data.tile", "data.tile_margin", "data.robust", "data.ramps"),
-            *("data.flag_missing", "data.forward_fill", "task.predict_change", "task.linear_path"),
-        ),
-        in_settings=_has_named_statistics,
-        in_inputs=lambda spec: spec.has_permutations or has_selection(spec.plan),
-    ),
-    7: VersionFeatures(
-        keys=("train.steps", "optim.warmup_steps", "train.round_micro_batches"),
-        in_settings=lambda config: config.get("data", {}).get("layout") == "axes",
-        in_inputs=_has_axes_or_file_options,
-    ),
-    SHARED_FILES_VERSION: VersionFeatures(keys=("data.order", "data.drop_last")),
-    5: VersionFeatures(
-        keys=(
-            *("data.code", "data.source", "data.workers", "data.read_bytes"),
-            *("optim.groups", "optim.ema"),
-        ),
-        in_settings=_has_custom_code,
-        in_inputs=lambda spec: bool(spec.plan and spec.plan.lines),
-    ),
-}
-
-
-def version_for(config: Settings, spec: InputSpec | None = None) -> int:
-    """Return the oldest version that can store a run, so that earlier releases may read it."""
-    for version, features in sorted(FEATURES.items(), reverse=True):
-        keys = (key.split(".") for key in features.keys)
-        if (
-            config.get("defaults") == features.defaults
-            or any(key in config.get(section, {}) for section, key in keys)
-            or features.in_settings(config)
-            or (spec is not None and features.in_inputs(spec))
-        ):
-            return version
-    return BUILT_IN_VERSION
 
 
 def compute_digest(array: NDArray[Any]) -> str:

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import (
-    SHARED_FILES_VERSION,
     SUFFIX,
     ExternalFile,
     FrozenFile,
@@ -33,7 +32,6 @@ from mpidl.checkpoint.retention import (
     adopt,
     best_interval,
     checkpoint_path,
-    keep_former,
     list_checkpoints,
     retain,
     set_aside_later,
@@ -153,9 +151,8 @@ class FrozenStore:
         remaining = frozen.remaining_spans(reference)
         pieces = [piece for piece in snapshot.pieces if piece.dataset != "state"]
         of_state = (piece for piece in snapshot.pieces if piece.dataset == "state")
-        version = max(snapshot.meta.version, SHARED_FILES_VERSION)
         return Snapshot(
-            replace(snapshot.meta, version=version, frozen_file=reference),
+            replace(snapshot.meta, frozen_file=reference),
             snapshot.datasets | {"state": Dataset(sum(s.length for s in remaining), state.dtype)},
             [*pieces, *frozen.to_stored(of_state, remaining, "state")],
         )
@@ -377,12 +374,8 @@ class FileStore:
                 )
             return [snapshot]
 
-    def go_on(self, step: int, *, former: bool) -> bool:
+    def go_on(self, step: int) -> bool:
         """Make the checkpoint that was just loaded the newest checkpoint of the run.
-
-        Args:
-            former: Whether an earlier release wrote the file. If so, keep a link to the file, from
-                which the earlier release can still resume.
 
         Returns:
             Whether checkpoints of later steps existed and were renamed.
@@ -395,8 +388,6 @@ class FileStore:
             later.extend(set_aside_later(self.folder, loaded, step))
             self.remove_unfinished()
             adopted = adopt(self.folder, loaded, step)
-            if former:
-                keep_former(adopted)
             note_restart(adopted)
             return adopted
 

@@ -1,8 +1,7 @@
 """Suggests a configuration for a dataset, with the reason for each setting.
 
 The rules are pure functions of `Facts`; `mpidl init` collects those and writes the result.
-`mpidl.fit` trains with the result of `suggest`, which by default is frozen at the choices of 0.7.0
-(tests/promise/test_fit_choices.py). Better advice for `mpidl init` goes on top of that result.
+`mpidl.fit` trains with the result of `suggest`, which `mpidl init` refines further.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from mpidl.config.defaults import NEWEST
 from mpidl.config.suggest.data import suggest_augmentation, suggest_data, suggest_loss, suggest_task
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
 from mpidl.config.suggest.model import suggest_model
@@ -44,9 +42,6 @@ def write_toml(blocks: Sequence[Block], header: Sequence[str]) -> str:
 
 
 GLOBAL_BATCH = 32
-NEWEST_DEFAULTS = Block(
-    "", (Setting("defaults", NEWEST, "the recommended defaults of this release of mpidl"),)
-)
 
 
 def suggest_custom(

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
-from msgspec import UNSET, structs
 from numpy.typing import NDArray
 
 from mpidl.config.sections import Split
@@ -91,9 +90,7 @@ class DataWish:
         ranks: Number of ranks; None: any.
         joins: Whether the input fields must have shapes that can be concatenated. Custom code may
             instead take each field separately.
-        uses_axis_names: If False, only the shapes of labeled data count, as in release 0.6.0.
         has_any_space: Whether the run will have `data.spatial_axes = "all"`.
-        staggered: See `name_space`.
     """
 
     task: str = AUTO
@@ -101,9 +98,7 @@ class DataWish:
     labels: tuple[str, ...] = ()
     ranks: int | None = None
     joins: bool = True
-    uses_axis_names: bool = True
     has_any_space: bool = False
-    staggered: bool = True
 
 
 @dataclass(frozen=True)
@@ -195,15 +190,11 @@ def read_manifest(
         raise DataError(
             "has no samples", file=where, remedy="shard data that has at least one sample"
         )
-    has_label = any(field.role == "label" for field in manifest.fields.values())
-    if has_label and wish.task != "rollout" and not wish.uses_axis_names:
-        fields = {name: structs.replace(f, axis_names=UNSET) for name, f in manifest.fields.items()}
-        manifest = structs.replace(manifest, fields=fields)
     features = _chosen(manifest, "feature", wish.features, where)
     named = {}
-    if wish.has_any_space and wish.uses_axis_names:
+    if wish.has_any_space:
         others = {name: field for name, field in manifest.fields.items() if name not in features}
-        named = name_space(manifest, features | others, staggered=wish.staggered)
+        named = name_space(manifest, features | others, staggered=True)
     features = {name: named.get(name, field) for name, field in features.items()}
     if wish.task == AUTO and not wish.labels and are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")

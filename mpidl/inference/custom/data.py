@@ -124,7 +124,7 @@ def plan_evaluation(predictor: Predictor, split: str) -> EvaluationPlan:
     position = replace(position, split="test" if is_test else "validation")
     if size := predictor.options.batch_size:
         return EvaluationPlan(size, 1, position)
-    return EvaluationPlan(config.train.global_batch, config.train.micro_batches, position)
+    return EvaluationPlan(config.train.global_batch, config.train.micro_batch_count, position)
 
 
 def evaluate_custom(predictor: Predictor, choice: DataChoice, context: Context) -> Evaluation:

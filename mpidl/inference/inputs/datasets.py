@@ -93,7 +93,7 @@ def open_custom_reader(
     """
     with context.fail_together(f"opening {choice.name}"):
         config = replace(
-            config, data=replace(config.data, legacy_seeds=config.data.has_legacy_seeds)
+            config, data=replace(config.data, legacy_seeds=bool(config.data.legacy_seeds))
         )
         split = choice.split
         if not choice.split:

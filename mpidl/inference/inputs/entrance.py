@@ -171,14 +171,6 @@ def _note_normalization(spec: InputSpec) -> Iterator[str]:
             )
 
 
-def warn_of_skipped_function(plan: OpenerPlan, path: Path) -> None:
-    """Warn that a file is taken for a result of the function that has read the training files."""
-    logger.shared_warning(
-        f"{path} is read directly, although {plan.name} has read the training files\n"
-        '  what to do: unless the file holds its result, use defaults = "0.14", which applies it'
-    )
-
-
 def watch_ranges(predictor: Predictor, context: Context) -> RangeWatch | None:
     """Return a counter of inputs far outside their training range, if known. Collective."""
     if not predictor.has_run:

@@ -66,9 +66,7 @@ class Assessment:
             timeline = share_timeline(self._read_timeline, context)
             test = PairedTest(task, self._metric, work.layout.samples, timeline)
             self._errors = ModelErrors(test)
-            self._scorer = BaselineScorer(
-                test, fitted, self._predictor.config.train.inspect_metrics
-            )
+            self._scorer = BaselineScorer(test, fitted)
         if self._draws:
             self._keeper = SampleKeeper(task, work.layout.samples)
         self._work = work
@@ -83,9 +81,7 @@ class Assessment:
         if self._stored.baselines:
             return self._stored.metric
         config = self._predictor.config
-        return choose_metric(
-            self._predictor.task, config.loss.name, config.task.best, config.train.inspect_metrics
-        )
+        return choose_metric(self._predictor.task, config.loss.name, config.task.best)
 
     def _read_timeline(self) -> SampleTimeline:
         task = self._predictor.task

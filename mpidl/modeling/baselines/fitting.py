@@ -72,12 +72,12 @@ def has_baselines(task: Task) -> bool:
 
 
 def fit_baselines(
-    task: Task, training: Reader | Mixture, *, use_groups: bool = False, defaults: str | None = None
+    task: Task, training: Reader | Mixture, *, use_groups: bool = False
 ) -> FittedBaselines:
     """Fit the baselines of a task. Not collective, and independent of the number of ranks."""
-    obstacle = find_dense_obstacle(task, training.manifest, defaults)
+    obstacle = find_dense_obstacle(task, training.manifest)
     is_linear = not obstacle
-    is_pointwise = not is_linear and has_common_grid(task, defaults)
+    is_pointwise = not is_linear and has_common_grid(task)
     points = math.prod(task.input_shape[:-1]) if is_pointwise else 1
     limits = []
     names = task.spec.field_names

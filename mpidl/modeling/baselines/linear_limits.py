@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from mpidl.config.defaults import has_default
 from mpidl.data.schema.manifest import Manifest
 from mpidl.modeling.baselines.logistic import can_afford_logistic
 from mpidl.modeling.baselines.ridge import Matrix
@@ -16,16 +15,14 @@ from mpidl.task.classification import Classification, Multilabel
 from mpidl.task.regression import Regression
 
 MAX_LINEAR_INPUTS = 1024
-MAX_LINEAR_OUTPUTS = 128  # before "0.12"; then also the limit on the input channels of fields
+MAX_LINEAR_OUTPUTS = 128  # more are subject to the limits below
 MAX_LINEAR_WEIGHTS = 1 << 20  # each checkpoint stores those of a linear path
 MAX_WIDE_OUTPUTS = 1 << 18  # the sample of the training data then has 16 rows
 MAX_CLASS_SCORES = 1 << 22  # samples times classes
 ROWS_PER_INPUT = 20  # more rows lower the error of least squares by less than 3 %
 
 
-def find_output_limit(
-    task: Task, inputs: int, outputs: int, samples: int, defaults: str | None
-) -> str:
+def find_output_limit(task: Task, inputs: int, outputs: int, samples: int) -> str:
     """Return what a linear model with so many outputs requires and lacks, or ""."""
     if outputs <= MAX_LINEAR_OUTPUTS:
         return ""
@@ -34,18 +31,16 @@ def find_output_limit(
         most = min(most, MAX_CLASS_SCORES // min(samples, MAX_SAMPLES))
     if outputs > most:
         return f"at most {most:,} outputs for these data, but there are {outputs:,}"
-    if not has_default(defaults, "wide_linear_models"):
-        return f'defaults = "0.12" for over {MAX_LINEAR_OUTPUTS} outputs'
     return ""
 
 
-def find_dense_obstacle(task: Task, manifest: Manifest, defaults: str | None) -> str:
+def find_dense_obstacle(task: Task, manifest: Manifest) -> str:
     """Return what a linear model of whole samples requires and the task lacks, or ""."""
     if task.spec.tiles or not isinstance(task, Regression | Classification | Multilabel):
         return "a regression or a classification of whole samples"
     inputs = sum(math.prod(field.shape) for field in task.spec.features)
     has_many_axes = any(sum(size > 1 for size in field.shape) > 2 for field in task.spec.features)
-    takes_tensors = has_default(defaults, "wide_linear_models") and isinstance(task, Regression)
+    takes_tensors = isinstance(task, Regression)
     for field in task.spec.features:
         is_image = len(field.shape) == 2 and manifest.fields[field.name].dtype == "uint8"
         if is_image or field.is_integer or (has_many_axes and not takes_tensors):
@@ -54,19 +49,16 @@ def find_dense_obstacle(task: Task, manifest: Manifest, defaults: str | None) ->
         return f"at most {MAX_LINEAR_INPUTS:,} inputs, but there are {inputs:,}"
     outputs = task.spec.target.classes or math.prod(task.spec.target.shape)
     is_large = outputs > MAX_LINEAR_OUTPUTS or has_many_axes
-    if is_large and manifest.samples < 2 * inputs and has_common_grid(task, defaults):
+    if is_large and manifest.samples < 2 * inputs and has_common_grid(task):
         return "twice as many samples as inputs"  # a pointwise model learns from every point
-    return find_output_limit(task, inputs, outputs, manifest.samples, defaults)
+    return find_output_limit(task, inputs, outputs, manifest.samples)
 
 
-def has_common_grid(task: Task, defaults: str | None) -> bool:
+def has_common_grid(task: Task) -> bool:
     """Return whether a regression has few inputs and targets at each point of one grid."""
-    is_wide = has_default(defaults, "wide_linear_models")
-    fewest_axes = 2 if is_wide else 3  # including the channels
-    if not isinstance(task, Regression) or task.spec.apart or len(task.input_shape) < fewest_axes:
+    if not isinstance(task, Regression) or task.spec.apart or len(task.input_shape) < 2:
         return False
-    most = MAX_LINEAR_INPUTS if is_wide else MAX_LINEAR_OUTPUTS
-    return is_on_input_grid(task) and max(task.input_shape[-1], task.channels) <= most
+    return is_on_input_grid(task) and max(task.input_shape[-1], task.channels) <= MAX_LINEAR_INPUTS
 
 
 def is_on_input_grid(task: Regression) -> bool:

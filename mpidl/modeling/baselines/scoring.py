@@ -46,7 +46,7 @@ LINEAR = "linear"
 START = "linear_path"
 SEASON = "season"
 PAST_CLASS = "past_class"
-# The JSON keys of 0.8.0 do not include these.
+# Only the key "result" of the JSON record includes these.
 LATER_KINDS = (START, SEASON, PAST_CLASS, "all_labels", "median", "channel_mean")
 TITLES = {
     "all_labels": "predicting every label",
@@ -71,7 +71,7 @@ class Baseline(msgspec.Struct, frozen=True):
     Attributes:
         name: A key of `TITLES`.
         curves: For a rollout, the errors by lead time.
-        interval: How the model differs from it. None in results of 0.8.0.
+        interval: How the model differs from it. A stored result may lack it.
         unbeaten: The indices of the quantities for which the model shows no gain.
     """
 
@@ -125,15 +125,13 @@ class BaselineScorer:
     """Accumulates the metrics of all baselines over this rank's batches.
 
     Args:
-        inspects: The value of `train.inspect_metrics`.
 
     Attributes:
         problem: The first failure, which only `finish` raises.
     """
 
-    def __init__(self, test: PairedTest, fitted: FittedBaselines, inspects: bool | None) -> None:
-        self._inspects = inspects
-        self._task = task = isolate_metrics(test.task, inspects)
+    def __init__(self, test: PairedTest, fitted: FittedBaselines) -> None:
+        self._task = task = isolate_metrics(test.task)
         if len(task.metrics) < len(test.task.metrics):
             logger.info(
                 "the baselines omit a custom metric; if it can be copied, and changes no global "
@@ -168,7 +166,7 @@ class BaselineScorer:
             predictors = self._predictors
             if task.spec.tiles:  # the samples may differ in size
                 shapes = {name: array.shape[1:] for name, array in arrays.items()}
-                task = isolate_metrics(regrid(task, shapes), self._inspects)
+                task = isolate_metrics(regrid(task, shapes))
                 predictors = _list_predictors(task, self._fitted)
             targets = task._stored_targets(arrays)
             for sums, (name, terms) in zip(self._sums, self._terms.items(), strict=True):

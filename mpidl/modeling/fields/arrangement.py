@@ -11,7 +11,6 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from mpidl.config import Config
-from mpidl.config.defaults import has_default
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes
 from mpidl.data.schema.field import Field, Statistics, is_cut
 from mpidl.data.schema.manifest import Manifest
@@ -86,7 +85,7 @@ def has_stored_levels(field: Field, axes: FieldAxes) -> bool:
 
 def has_any_space(config: Config) -> bool:
     """Return whether `data.spatial_axes = "all"` is in effect."""
-    return bool(config.data.named_axes) and config.data.spatial_axes == "all"
+    return config.data.arranges_axes and config.data.spatial_axes == "all"
 
 
 def rename_axes(
@@ -95,7 +94,7 @@ def rename_axes(
     """Return a run's fields with the meanings that `data.spatial_axes` gives their axes."""
     if not has_any_space(config) or takes_channels_first(config):
         return dict(fields)
-    named = name_space(manifest, fields, staggered=has_default(config.defaults, "staggered_axes"))
+    named = name_space(manifest, fields, staggered=config.data.staggered_axes is not False)
     has_volumes = any(count_space(field) > 2 for field in named.values())
     if has_volumes and config.model.chosen.samples == "image" and not is_code(config.model.name):
         return dict(fields)  # such a model can only take a volume as a stack of maps
@@ -152,7 +151,7 @@ def arrange_fields(
     if takes_channels_first(config):
         return _arrange_series(config, fields)
     if config.task.name == "rollout":
-        return _arrange_trajectories(config, features) if config.data.named_axes else {}
+        return _arrange_trajectories(config, features) if config.data.arranges_axes else {}
     if not labels:
         return {}
     chosen = {}
@@ -163,7 +162,7 @@ def arrange_fields(
         return chosen
     whole = find_volumes(config, features, labels) if volumes else []
     named = _follow_names(config, fields, features, has_volumes=bool(whole))
-    if config.data.named_axes:
+    if config.data.arranges_axes:
         chosen |= named
     elif is_code(config.model.name) or takes_maps(config):
         chosen |= _find_transposed(named, chosen)
@@ -185,7 +184,7 @@ def _follow_names(
     named = {}
     for name, field in fields.items():
         if names := _interpret(config, field):
-            is_open = not (config.data.named_axes or has_volumes)
+            is_open = not (config.data.arranges_axes or has_volumes)
             if is_open and len(names) > 2 and names[-1] == "other":
                 names = (*names[:-1], "channel")
             axes = FieldAxes(field.shape, names)
@@ -257,7 +256,7 @@ def find_volumes(
         is_shared = any(label.shape[:rank] == field.shape for label in labels.values())
         is_map = takes_maps(config) and FieldAxes.of_map(field).names
         has_channels = "channel" in (field.axis_names or ()) or is_cut(field)
-        is_named = config.data.named_axes and _interpret(config, field)
+        is_named = config.data.arranges_axes and _interpret(config, field)
         if rank >= 3 and is_shared and not (is_map or has_channels or is_named):
             volumes.append(name)
     return volumes

@@ -78,7 +78,7 @@ def _weigh_latitudes(name: str, space: list[int], reader: Reader) -> NDArray[np.
     raise _error(
         f'is "latitude", but {name!r} has no coordinate of latitudes in degrees',
         f"save their cosines with numpy.save, with the shape {shape}, and name that .npy file; "
-        "for 2-D latitudes in a dataset of 0.8.0 or earlier, index the files again",
+        "if the dataset does not store its 2-D latitudes, index the files again",
     )
 
 

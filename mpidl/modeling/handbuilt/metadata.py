@@ -10,9 +10,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.checkpoint.file.format import (
-    HAND_BUILT_VERSION,
-    LOG_VERSION,
-    SPATIAL_VERSION,
     Meta,
     read_input_spec,
 )
@@ -109,10 +106,7 @@ class ModelDescriber:
             config["task"] = {"name": spec.task, **msgspec.to_builtins(task.options)}
         network = self._with_sources(network, run_directory(path) / "code")
         inputs = msgspec.to_builtins(spec)
-        version = SPATIAL_VERSION if spec.has_constants else HAND_BUILT_VERSION
-        if spec.fitted.log:
-            version = LOG_VERSION
-        return replace(meta, version=version, config=config, inputs=inputs, network=network)
+        return replace(meta, config=config, inputs=inputs, network=network)
 
     def _with_sources(self, network: StoredNetwork, folder: Path) -> StoredNetwork:
         layers = []

@@ -23,14 +23,12 @@ MIN_DISTINCT = 30  # fewer distinct samples are categories, such as sites with t
 LEAST = 5  # minimum number of duplicates to report an overlap
 
 
-def estimate_copies(training: Path, held_out: Path, *, by_label: bool = True) -> float:
+def estimate_copies(training: Path, held_out: Path) -> float:
     """Estimate the fraction of the held-out samples that are also training samples.
 
     Compares a subsample of each dataset. Returns 0 if a dataset cannot be read, or if the features
-    have so few distinct values that independent samples would be equal too.
-
-    Args:
-        by_label: Whether a copy must also have the same continuous labels.
+    have so few distinct values that independent samples would be equal too. A copy must also have
+    the same continuous labels.
     """
     try:
         with (
@@ -38,7 +36,7 @@ def estimate_copies(training: Path, held_out: Path, *, by_label: bool = True) ->
             SurveyReader(held_out, verify=False) as second,
         ):
             common = _list_numeric(first) & _list_numeric(second)
-            labels = [name for name, _ in sorted(common)] if by_label else []
+            labels = [name for name, _ in sorted(common)]
             samples, targets = _read_samples(first, labels)
             held, held_targets = _read_samples(second, labels)
     except (MpidlError, OSError):
@@ -61,7 +59,7 @@ def estimate_copies(training: Path, held_out: Path, *, by_label: bool = True) ->
     if whole <= 0.01:
         return 0.0
     for name, field in first.manifest.fields.items():
-        if by_label and field.role == "label" and math.prod(field.shape) > MAX_COLUMNS:
+        if field.role == "label" and math.prod(field.shape) > MAX_COLUMNS:
             logger.info(
                 f"the search for copies of training samples ignores the large label {name!r}"
             )

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.config.defaults import has_default
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan
@@ -40,22 +39,18 @@ def list_leaks(
     training: Path,
     held_out: Mapping[str, str],
     used: Sequence[str] = (),
-    *,
-    defaults: str | None = None,
 ) -> list[Leak]:
     """Return the findings in bounded samples of the datasets. Unreadable ones have none.
 
     Args:
         held_out: The folder of each split.
         used: The fields that the model gets, if not all.
-        defaults: The run's `defaults`. From "0.11" on, copies must have equal numeric labels.
     """
-    by_label = has_default(defaults, "copies_by_label")
     leaks = []
     for split, folder in held_out.items():
         if not Path(folder).is_dir():
             continue
-        if share := estimate_copies(training, Path(folder), by_label=by_label):
+        if share := estimate_copies(training, Path(folder)):
             what = (
                 f"about {100 * share:.0f} % of the {split} data are also in the training data: the "
                 f"{split} results are too optimistic"

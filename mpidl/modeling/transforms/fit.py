@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
 from mpidl.config import Config
-from mpidl.config.defaults import has_default
 from mpidl.config.features import RunFeatures
 from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.manifest import Manifest
@@ -56,7 +55,7 @@ MAX_ROW_VALUES = 1 << 22
 THINNING = 3  # odd, because most grids have an even width
 
 
-def _find_task_obstacle(setting: str, task: Task, manifest: Manifest, defaults: str | None) -> str:
+def _find_task_obstacle(setting: str, task: Task, manifest: Manifest) -> str:
     """Return what a setting requires and the task lacks, or ""."""
     features = task.spec.features
     fields = manifest.fields
@@ -67,7 +66,7 @@ def _find_task_obstacle(setting: str, task: Task, manifest: Manifest, defaults: 
     if setting == CHANGE:
         return find_change_obstacle(task)
     if setting == LINEAR_PATH:
-        return find_linear_obstacle(task, manifest.samples, defaults)
+        return find_linear_obstacle(task, manifest.samples)
     if setting in (FORWARD_FILL, FLAG_MISSING):
         dtypes = {fields[field.name].dtype for field in features if field.missing}
         if not dtypes or not dtypes <= {"float32", "float64"}:
@@ -87,10 +86,9 @@ def find_run_obstacle(setting: str, config: Config, task: Task, manifest: Manife
         return "a stored training set (mpidl shard)"
     if setting in (ROBUST, LOG) and _has_given_scales(config) and not read_learned_spec(config):
         return "that data.mean and data.std are not set, because it replaces them"
-    obstacle = _find_task_obstacle(setting, task, manifest, config.defaults)
+    obstacle = _find_task_obstacle(setting, task, manifest)
     learned = read_learned_spec(config) if obstacle and setting == LINEAR_PATH else None
-    is_wide = learned is not None and count_row_values(task)[1] > MAX_LINEAR_OUTPUTS
-    if learned and is_wide and setting in select_transferable(learned, task.spec).settings:
+    if learned and setting in select_transferable(learned, task.spec).settings:
         return ""  # it is not fitted again, so the limits of a fit do not apply
     return obstacle
 
@@ -138,8 +136,7 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     if fits_table:
         batches = [arrays for _, arrays in _read_batches(task, training)]
         arrays = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
-        merges = has_default(config.defaults, "merged_quantiles")
-        table = fit_table(task.spec, arrays, config.data, merges=merges)
+        table = fit_table(task.spec, arrays, config.data)
         transforms = replace(transforms, table=table)
     if fits_skip:
         task = task.with_transforms(transforms)
@@ -184,8 +181,7 @@ def _connects_all_points(config: Config, task: Task, manifest: Manifest) -> bool
     """Return whether the linear path of a field is dense, like its network and its baseline."""
     if config.model.name != "mlp" or CHANGE in config.transform_settings:
         return False
-    is_wide = has_default(config.defaults, "wide_linear_models")
-    return is_wide and not find_dense_obstacle(task, manifest, config.defaults)
+    return not find_dense_obstacle(task, manifest)
 
 
 def _warn_of_refitting(weights: str) -> None:

@@ -78,14 +78,14 @@ def find_change_obstacle(task: Task) -> str:
     return ""
 
 
-def find_linear_obstacle(task: Task, samples: int, defaults: str | None) -> str:
+def find_linear_obstacle(task: Task, samples: int) -> str:
     """Return what `task.linear_path` requires and the task lacks, or ""."""
     if not isinstance(task, Regression | Classification | Multilabel):
         return "a regression, a classification or a multilabel task"
     inputs, outputs = count_row_values(task)
     if inputs > MAX_PATH_INPUTS:
         return f"at most {MAX_PATH_INPUTS:,} inputs, but there are {inputs:,}"
-    return find_output_limit(task, inputs, outputs, samples, defaults)
+    return find_output_limit(task, inputs, outputs, samples)
 
 
 def list_rows(task: Task, arrays: Arrays, stride: int = 1) -> tuple[Matrix, Matrix]:

@@ -10,19 +10,14 @@ from numpy.typing import NDArray
 
 from mpidl.config import DataConfig
 from mpidl.data.schema.field import Arrays
-from mpidl.log import logger
 from mpidl.task import InputSpec
 from mpidl.task.transforms import RAMP_HEIGHT, TableEncoding
 
 MIN_RELATIVE_WIDTH = 1e-3  # of a range between two quantiles
 
 
-def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig, *, merges: bool) -> TableEncoding:
-    """Return the encoding that `data.robust`, `data.flag_missing` and `data.ramps` request.
-
-    Args:
-        merges: Whether to merge quantiles that are almost equal, instead of warning of them.
-    """
+def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncoding:
+    """Return the encoding that `data.robust`, `data.flag_missing` and `data.ramps` request."""
     plateaus = set()
     rows, is_missing = spec.join_columns(arrays)
     center = np.concatenate([np.resize(f.mean, math.prod(f.shape)) for f in spec.features])
@@ -37,21 +32,15 @@ def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig, *, merges: bool
             low, center[column], high = np.quantile(known, (0.25, 0.5, 0.75))
             if low != high and _is_plateau(low, high, std):
                 plateaus.add(column)
-            is_narrow = low == high or (merges and column in plateaus)
+            is_narrow = low == high or column in plateaus
             spread[column] = std if is_narrow else high - low
         if data.ramps and data.ramps != "auto":
             edges = _find_edges(known - center[column], data.ramps).tolist()
             merged = _merge_edges(edges, center[column], std)
             if merged != edges:
                 plateaus.add(column)
-            for low, high in pairwise(merged if merges else edges):
+            for low, high in pairwise(merged):
                 ramps.append((column, (low + high) / 2, RAMP_HEIGHT / (high - low)))
-    if plateaus and not merges:
-        logger.warning(
-            f"{len(plateaus)} input column(s) are almost constant in many rows, such as number "
-            f"{min(plateaus) + 1}, so data.ramps or data.robust amplifies their rounding errors\n"
-            '  what to do: train with defaults = "0.13", or without these settings'
-        )
     flagged = np.flatnonzero(is_missing.any(axis=0) & bool(data.flag_missing))
     return TableEncoding(
         center=tuple(center.tolist()),

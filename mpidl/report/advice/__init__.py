@@ -54,7 +54,7 @@ def _list_leaks(facts: RunFacts) -> list[Advice]:
     if leaks is None and "data.train" in facts.data and isinstance(place, str):
         splits = (split for split in ("test", "validation") if f"data.{split}" in facts.data)
         held_out = {split: str(facts.settings[f"data.{split}"]) for split in splits}
-        leaks = list_leaks(Path(place), held_out, defaults=facts.settings.get("defaults"))
+        leaks = list_leaks(Path(place), held_out)
     return [Advice(leak.what, leak.remedy) for leak in leaks or ()]
 
 

@@ -89,10 +89,6 @@ class StepRecord:
     totals: RunTotals
     updates: Mapping[str, float] = field(default_factory=dict)
 
-    def __setstate__(self, state: Mapping[str, object]) -> None:
-        """Restore a pickled record. Records of 0.8.0 have no `updates`."""
-        vars(self).update({"updates": {}, **state})
-
 
 @dataclass(frozen=True)
 class EvaluationRecord:

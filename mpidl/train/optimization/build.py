@@ -7,7 +7,6 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from mpidl.comm.context import Context
-from mpidl.compat.differences import PLATEAU_EVALUATIONS
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.config.plan import RunPlan
@@ -48,7 +47,6 @@ class Rates:
         optim = plan.config.optim
         self.schedule = _build(plan)
         self.warmup = plan.warmup_steps
-        self._epoch_steps = plan.epoch_steps
         self._optimizer = optimizer
         self._metric = optim.plateau.metric
         self._maximize = task.is_larger_better(self._metric)
@@ -71,8 +69,6 @@ class Rates:
 
     def observe(self, result: Evaluation, step: int) -> None:
         """Pass a scheduled evaluation to the scheduler."""
-        if step % self._epoch_steps and PLATEAU_EVALUATIONS.is_restored:
-            return
         value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
         self.schedule.observe(value, maximize=self._maximize)
 

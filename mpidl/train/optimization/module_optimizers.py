@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from mpidl.backend import Array, StepRate
 from mpidl.checkpoint.file.format import EVALUATION_WEIGHTS
 from mpidl.comm.context import Context
-from mpidl.compat.differences import PLATEAU_EVALUATIONS
 from mpidl.errors import ConfigError, MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import logger
 from mpidl.messages import list_names
@@ -175,8 +174,7 @@ class ModuleOptimizers:
     def observe(self, result: Evaluation, step: int) -> None:
         """Record a scheduled evaluation. After an epoch, step the schedulers that monitor it."""
         epochs, index = divmod(step, self._steps)
-        if index == 0 or not PLATEAU_EVALUATIONS.is_restored:
-            self._metrics["val"] = {**result.metrics, "loss": result.loss}
+        self._metrics["val"] = {**result.metrics, "loss": result.loss}
         if index == 0:
             waiting = [c for c in self.bound.schedulers if c.monitor and c.interval == "epoch"]
             self._advance(

@@ -27,7 +27,7 @@ from mpidl.options import Place
 from mpidl.sync import AsynchronousStrategy
 from mpidl.train.assemble import assemble
 from mpidl.train.observers.events import Observer, Recovery, RunResult, StepRecord
-from mpidl.train.state.former_release import follow_defaults, follow_micro_batches
+from mpidl.train.state.kept_choices import follow_choices, follow_micro_batches
 from mpidl.train.state.position import Position
 from mpidl.train.trainer import Trainer
 
@@ -169,7 +169,7 @@ class TrainingJob(Generic[T]):
         config = self._config if loss is None else self._config_after(loss)
         if loss is not None and self._rescued:
             config = follow_micro_batches(config, context, in_memory=True)
-            config = follow_defaults(config, context, in_memory=True)
+            config = follow_choices(config, context, in_memory=True)
         phases.enter("setup", 0)
         start_watchdog(config.sync.watchdog, Path(config.train.output), context)
         trainer = self._make(config, context, again=loss is not None)

@@ -16,16 +16,14 @@ from msgspec.structs import replace
 import mpidl
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.checkpoint import Meta
-from mpidl.config import Config
+from mpidl.config import Config, build_config
 from mpidl.config.changes import SettingChange, list_changes
-from mpidl.config.plan import rounds_micro_batches
+from mpidl.config.load import read_run_record
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError
-from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.modeling.build import rebuild_for_data
 from mpidl.modeling.python_state import changed_attributes, modules_of
-from mpidl.models.defaults import shorten
 from mpidl.nn import Model
 from mpidl.optim import RunState
 from mpidl.options import Place, full_names
@@ -39,25 +37,23 @@ _NOT_OPTIONS = ("name", "code", "weights", "frozen")
 
 
 def settings_to_store(config: Config) -> dict[str, Any]:
-    """Return the settings to store. New ones are omitted at their defaults, for older readers."""
+    """Return the settings that a checkpoint stores: all but consents and callbacks."""
     tree = config.to_tree()
-    tree["model"] = shorten(tree["model"])
-    if config.model.allow_pickle:  # a consent is not inherited, and only a new run needs it
+    if not hasattr(config.model.options, "allow_pickle") or config.model.allow_pickle:
         del tree["model"]["allow_pickle"]
-    tree["train"].pop("callbacks", None)
-    if not rounds_micro_batches(config.train):
-        tree["train"].pop("round_micro_batches", None)
-    if not tree["sync"].get("shard_ranks"):
-        tree["sync"].pop("shard_ranks", None)
+    del tree["train"]["callbacks"]
     del tree["checkpoint"]["accept_changes"]
-    if config.task.best == "auto":
-        del tree["task"]["best"]
     return tree
 
 
 def flatten_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings by their dotted names, with the values that JSON gives them."""
     return dict(full_names(msgspec.json.decode(msgspec.json.encode(tree))))
+
+
+def list_usual_settings() -> dict[str, Any]:
+    """Return the defaults by dotted name. Stored settings lack those that were added later."""
+    return flatten_settings(build_config({"data": {"train": "data"}}, "defaults").to_tree())
 
 
 def list_changed_values(meta: Meta, config: Config) -> list[SettingChange]:
@@ -77,7 +73,7 @@ def record_changes(meta: Meta, config: Config) -> list[SettingChange]:
     """Return the history for config.json of a run that resumes from a checkpoint."""
     earlier: list[SettingChange] = []
     with suppress(FileNotFoundError, *UNDECODABLE):
-        tree = decode_json(Path(config.train.output, "config.json").read_bytes(), dict[str, Any])
+        tree = read_run_record(Path(config.train.output))
         earlier = list_changes(dict(full_names(tree)))
     # The resume discards all later steps, and with them the changes that applied only to these.
     kept = [change for change in earlier if change.step < meta.step]
@@ -86,7 +82,8 @@ def record_changes(meta: Meta, config: Config) -> list[SettingChange]:
 
 def changed_settings(stored: Mapping[str, Any], config: Config) -> set[str]:
     """Return the dotted names of the settings that differ from those in a checkpoint."""
-    before, now = map(flatten_settings, (stored, settings_to_store(config)))
+    usual = list_usual_settings()
+    before, now = (usual | flatten_settings(tree) for tree in (stored, settings_to_store(config)))
     changed = {name for name in before | now if before.get(name) != now.get(name)}
     accepted = {ACCEPT} if config.checkpoint.accept_changes else set()
     return changed - {"model.weights"} | accepted

@@ -12,14 +12,14 @@ from pathlib import Path
 from mpidl.checkpoint import Meta, list_checkpoints
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
-from mpidl.config import Config, build_config
+from mpidl.config import Config
+from mpidl.config.load import read_run_record
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.files.decoding import decode_json
 from mpidl.files.outages import retrying
 from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.train.feed.data_sets import DataSets
-from mpidl.train.state.changes import flatten_settings
+from mpidl.train.state.changes import flatten_settings, list_usual_settings
 from mpidl.usercode.code import is_code
 
 DATASETS = ("data.train", "data.validation", "data.test")
@@ -27,7 +27,7 @@ DATASETS = ("data.train", "data.validation", "data.test")
 NEUTRAL = frozenset(
     {"checkpoint", "stage", "data.driver", "data.verify", "sync.watchdog"}
     | {"task.best", "task.maximize", "train.patience", "train.output", "train.log_every"}
-    | {"train.trace", "train.baselines", "train.inspect_metrics", "train.report_samples"}
+    | {"train.trace", "train.baselines", "train.report_samples"}
 )
 
 
@@ -57,10 +57,9 @@ def _list_changed_settings(
     config: Config, digests: Mapping[str, str], saved_digests: Mapping[str, str]
 ) -> list[str]:
     """Compare with config.json, which has the callbacks too, and the checksums of all code."""
-    stored = decode_json(Path(config.train.output, "config.json").read_bytes(), dict[str, object])
+    stored = read_run_record(Path(config.train.output))
     stored.pop("mpidl", None)
-    # An earlier release has not stored the settings that it lacked.
-    usual = flatten_settings(build_config({"data": {"train": "data"}}, "defaults").to_tree())
+    usual = list_usual_settings()
     before = usual | _without_code_folders(stored)
     now = usual | _without_code_folders(config.to_tree())
     names = {name for name in before | now if not {name, name.partition(".")[0]} & NEUTRAL}

@@ -18,7 +18,6 @@ from msgspec.structs import replace as replace_fields
 
 import mpidl
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.file.format import SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
@@ -62,7 +61,7 @@ from mpidl.train.optimization.build import Rates
 from mpidl.train.state.best import BestCheckpoint
 from mpidl.train.state.changes import list_changed_values, record_changes, settings_to_store
 from mpidl.train.state.facts import record_data_facts, record_module_call
-from mpidl.train.state.former_release import FormerRelease
+from mpidl.train.state.kept_choices import FormerRelease
 from mpidl.train.state.output_folder import prepare_folder
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
@@ -167,7 +166,7 @@ class Saver:
         """Set the sampler's order and windows from `data`, and record them for checkpoints.
 
         The sample order depends on the windows. `data.read_bytes` is stored only if it has made
-        them grow, so a checkpoint without it resumes in the order of all earlier releases.
+        them grow.
         """
         feed, reader, size = self._parts.feed, self._parts.data.train, WindowSize(*data.window_size)
         sampler = feed.sampler
@@ -177,9 +176,8 @@ class Saver:
             feed.draw_as(dataclasses.replace(sampler, window=steps, order=order))
             feed.sampler.fetch_members()
         is_used = has_grown(feed.sampler, reader, data.window_bytes)
-        # A checkpoint without an order has "lanes", which earlier releases can resume.
-        data = replace_fields(data, order="auto" if order == "lanes" else order)
-        data = replace_fields(data, read_bytes=size.read_bytes if is_used else None)
+        read_bytes = size.read_bytes if is_used else None
+        data = replace_fields(data, order=order, read_bytes=read_bytes)
         self.config = replace_fields(self.config, data=data)
 
     def is_current(self, position: Position) -> bool:
@@ -288,9 +286,8 @@ class Saver:
         if data.read_bytes is None and stored.get("window_bytes") == data.window_bytes:
             read_bytes = stored.get("read_bytes")  # absent if the windows did not grow
             data = replace_fields(data, read_bytes=read_bytes if type(read_bytes) is int else 0)
-        if data.order == "auto":
-            order = stored.get("order")
-            data = replace_fields(data, order=order if order in get_args(Order) else "lanes")
+        if data.order == "auto" and stored.get("order") in get_args(Order):
+            data = replace_fields(data, order=stored["order"])
         self._set_window(data)
         self.restorer.config = self.config
         at, state = self.restorer.fill(snapshots, file, self.load_weights)
@@ -530,11 +527,6 @@ class Saver:
             self._trusts_checkpoint = True
             ckpt.forget_restarts(self.files.folder)
 
-    # The names up to 0.12.0, which programs can reach through `Trainer.saver`
-    proven = trust_checkpoint
-    excuse = discount_io_error
-    refusing = discounting_config_errors
-
     def _meta(self, position: Position, steps: int) -> ckpt.Meta:
         metrics: dict[str, float] = {}
         if position.last is not None:
@@ -545,7 +537,6 @@ class Saver:
         return self.arrays.describe(
             config,
             position.step,
-            version=max(version_for(config, self.spec), SHARED_FILES_VERSION * bool(external)),
             external=external,
             epoch=position.step // steps,
             epoch_step=position.step % steps,

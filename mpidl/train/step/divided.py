@@ -12,7 +12,6 @@ from numpy.typing import DTypeLike
 
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce
-from mpidl.compat import with_former_names
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.modeling.model_parallel import RankSamples
@@ -289,7 +288,6 @@ def _forwarded(name: str, doc: str) -> Any:
     )
 
 
-@with_former_names
 class DividedStep(TrainingStep):
     """Run training steps on this rank's part of a model-parallel model.
 

@@ -144,7 +144,7 @@ def open_step_evaluator(
             source = BatchSource(config, reader, trained)
         role: Literal["validation", "test"] = "test" if evaluators else "validation"
         plan = EvaluationPlan(
-            train.global_batch, train.micro_batches, replace(position, split=role)
+            train.global_batch, train.micro_batch_count, replace(position, split=role)
         )
         terms = {} if evaluators else needed
         evaluator = StepEvaluator(inputs, reader, source, data.context, plan, terms)

@@ -43,7 +43,7 @@ class SplitProbe:
 
     def run(self, context: Context) -> None:
         """Warn if the loss depends on the split. The module's state is preserved. Collective."""
-        layer, parts = self._layer, max(self._train.micro_batches, context.size)
+        layer, parts = self._layer, max(self._train.micro_batch_count, context.size)
         size = min(MAX_SAMPLES, self._train.global_batch // parts)
         if parts == 1 or size < 2:
             return

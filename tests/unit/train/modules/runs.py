@@ -5,7 +5,7 @@ from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.log import route_messages
-from mpidl.train.state.former_release import follow_checkpoint
+from mpidl.train.state.kept_choices import follow_checkpoint
 from mpidl.train.trainer import Trainer
 
 

@@ -1,4 +1,4 @@
-"""Makes a resumed run keep its base model, and the numerical behavior of its mpidl release."""
+"""Makes a resumed run keep its base model, and the choices that shape its model and its data."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict, replace
 
+import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
-from mpidl.config.defaults import read_release
+from mpidl.config.load import WRITER, read_run_record
+from mpidl.config.recommended import apply_recommended, fill_unset, read_setting
 from mpidl.config.transforms import settle_transforms
 from mpidl.data import Field, LaneSampler
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
@@ -34,7 +36,7 @@ from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.options import Positive
 from mpidl.task import InputSpec
 from mpidl.task.rounding import keep_saved_rounding
-from mpidl.task.spec import Shape, one_hot_columns
+from mpidl.task.spec import Shape
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.feed.batches import Feed
 from mpidl.train.micro_batches import with_micro_batches
@@ -45,6 +47,22 @@ FIRST = 1  # 0.1.0; it drew the samples in another order, and LAMB had another e
 LAMB_EPS = 1e-8
 # Errors of reading a saved run's settings. Restoring the run reports them.
 _UNREADABLE = MpidlError, OSError, KeyError, TypeError, msgspec.DecodeError
+# The settings that a run takes from its checkpoint, unless the user has set them
+AXES = ("data.named_axes", "data.spatial_axes", "data.staggered_axes")
+KEPT = (
+    *AXES,
+    *("data.exact_levels", "data.share_scales", "data.ignore_rare_gaps", "data.use_groups"),
+    *("data.legacy_inputs", "data.legacy_seeds", "data.standardize_one_hot"),
+    *("sync.recipe", "sync.by_node", "sync.average_every"),
+)
+Choices = dict[str, bool | int | str]  # values of `KEPT`
+
+
+class _StoredSync(msgspec.Struct):
+    strategy: str = "allreduce"
+    recipe: bool | None = None
+    by_node: bool | None = None
+    average_every: Positive | None = None
 
 
 def follow_checkpoint(
@@ -55,9 +73,7 @@ def follow_checkpoint(
     file: Path | None = None,
     is_automatic: bool = False,
 ) -> Config:
-    """Return `config` with the model options stored in the checkpoint that the run starts from.
-
-    Defaults of model options can differ between releases. Collective.
+    """Return `config` with the choices of the checkpoint that the run starts from. Collective.
 
     Args:
         config: The configuration as the user has written it.
@@ -71,15 +87,13 @@ def follow_checkpoint(
         forget_scan(config, context)
     if is_automatic:
         # The settings of a failed attempt would hide the user's corrections.
-        is_attempt = partial(is_only_provisional, Path(config.train.output, "checkpoints"))
+        is_attempt = partial(is_failed_attempt, Path(config.train.output))
         resumes = not context.on_root(is_attempt, "looking for checkpoints", bool)
     if resumes or file is not None:
-        config = follow_seeds(follow_micro_batches(config, context, file), context, file)
-        config = follow_defaults(config, context, file)
+        config = follow_choices(follow_micro_batches(config, context, file), context, file)
         if (active := read_resumed_transforms(config, context, file)) is not None:
             config = settle_transforms(config, active)
-    config = _follow_inputs(config, context, resumes=resumes, file=file)
-    config = _follow_one_hot(config, context, resumes=resumes, file=file)
+    config = follow_weights(config, context)
     config = _follow_normalization(config, context, resumes=resumes, file=file)
     if config.model.name not in ADDED:
         return config
@@ -94,6 +108,19 @@ def follow_checkpoint(
     logger.info(f"{written}, as in the checkpoint that the run begins from")
     options = replace(config.model.options, **changed)
     return replace(config, model=replace(config.model, options=options))
+
+
+def is_failed_attempt(run: Path) -> bool:
+    """Return whether a run ended before its first result, with the choices of this release.
+
+    Settings that then differ are the user's corrections. After an upgrade, they may instead be new
+    defaults, which must not cost the run its checkpoint.
+    """
+    if not is_only_provisional(run / "checkpoints"):
+        return False
+    with suppress(*_UNREADABLE):
+        return bool(read_run_record(run)[WRITER]["version"] == mpidl.__version__)
+    return True
 
 
 def using_resumed_base(
@@ -113,42 +140,42 @@ def using_resumed_base(
     return using_stored(context.on_root(read, "looking for checkpoints", dict[str, StoredModel]))
 
 
-def read_kept_settings(config: Config, context: Context) -> tuple[int, bool | None]:
+def read_kept_settings(config: Config, context: Context) -> tuple[int, Choices]:
     """Read the settings that the run in the output directory keeps if it resumes. Collective.
 
     They come from config.json. The run may still be overwritten, so no checkpoint is opened, which
     could need a key.
 
     Returns:
-        The run's `train.micro_batches` (0 if it is not known), and `data.legacy_seeds`.
+        The run's `train.micro_batches` (0 if it is not known), and its other choices.
     """
-    data = config.data
+    run = Path(config.train.output)
 
-    def read() -> tuple[int, bool]:
+    def read() -> tuple[int, Choices]:
         with suppress(*_UNREADABLE):
-            tree = _read_settings_file(config)
-            return _stored_micro_batches(tree), _has_legacy_seeds(tree)
-        return 0, False
+            tree = read_run_record(run)
+            choices = {} if is_failed_attempt(run) else _list_choices(tree, config)
+            return _stored_micro_batches(tree), choices
+        return 0, {}
 
-    count, is_legacy = context.on_root(read, "looking for an earlier run", tuple[int, bool])
-    return count, True if is_legacy and _follows_seeds(data) else data.legacy_seeds
+    return context.on_root(read, "looking for an earlier run", tuple[int, Choices])
 
 
-def _read_settings_file(config: Config) -> Any:
-    return msgspec.json.decode(Path(config.train.output, "config.json").read_bytes())
+def _list_choices(tree: Any, config: Config) -> Choices:
+    """Return the values of `KEPT` in stored settings. Those of another strategy do not apply."""
+    stored: dict[str, Any] = {"data": decode_tree(tree["data"], DataConfig)}
+    sync = decode_tree(tree.get("sync", {}), _StoredSync)
+    stored["sync"] = sync if sync.strategy == config.sync.strategy else _StoredSync()
+    values = {}
+    for name in KEPT:
+        section, _, key = name.partition(".")
+        values[name] = getattr(stored[section], key)
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def _stored_micro_batches(tree: Any) -> int:
     count: int = decode_tree(tree["train"]["micro_batches"], Positive)
     return count
-
-
-def _has_legacy_seeds(tree: Any) -> bool:
-    return decode_tree(tree["data"], DataConfig).has_legacy_seeds
-
-
-def _follows_seeds(data: DataConfig) -> bool:
-    return data.legacy_seeds is None and bool(data.custom_splits or data.source)
 
 
 def follow_micro_batches(
@@ -168,7 +195,7 @@ def follow_micro_batches(
         return 0, False
 
     train = config.train
-    is_decided = train.round_micro_batches is not None or train.micro_batches <= 2
+    is_decided = train.round_micro_batches is not None or train.micro_batch_count <= 2
     if train.sets_micro_batches and is_decided:
         return config
     count, rounds = context.on_root(read, "looking for checkpoints", tuple[int, bool])
@@ -184,63 +211,56 @@ def follow_micro_batches(
     return with_micro_batches(config, count, rounds)
 
 
-def follow_seeds(
+def follow_choices(
     config: Config, context: Context, file: Path | None = None, *, in_memory: bool = False
 ) -> Config:
-    """Set `data.legacy_seeds` if the saved run has used them, unless it is set. Collective.
-
-    See `follow_micro_batches` for the arguments.
-    """
-    data = config.data
-
-    def is_legacy() -> bool:
-        with suppress(*_UNREADABLE):
-            return _has_legacy_seeds(_read_resumed(config, file, in_memory=in_memory))
-        return False
-
-    if not _follows_seeds(data):
-        return config
-    if not context.on_root(is_legacy, "looking for checkpoints", bool):
-        return config
-    logger.info("data.legacy_seeds = true, as in the run to resume")
-    return replace(config, data=replace(data, legacy_seeds=True))
-
-
-def follow_defaults(
-    config: Config, context: Context, file: Path | None = None, *, in_memory: bool = False
-) -> Config:
-    """Return `config` with the saved run's value of `defaults`. Collective.
+    """Return `config` with the saved run's values of `KEPT`, unless they are set. Collective.
 
     See `follow_micro_batches` for the arguments.
     """
 
-    def read() -> str | None:
-        tree = {}
+    def read() -> Choices:
         with suppress(*_UNREADABLE):
-            tree = dict(_read_resumed(config, file, in_memory=in_memory))
-        if not tree:
-            return config.defaults
-        if tree.get("defaults") is None:
-            return None
-        return read_release(tree["defaults"], str(file or config.train.output))
+            return _list_choices(_read_resumed(config, file, in_memory=in_memory), config)
+        return {}
 
-    release = context.on_root(read, "looking for checkpoints", str | None)
-    if release != config.defaults:
-        kept = f'defaults = "{release}"' if release else "defaults is not applied"
-        logger.info(f"{kept}, as in the run to resume")
-    return replace(config, defaults=release)
+    choices = context.on_root(read, "looking for checkpoints", Choices)
+    return _adopt(config, choices, "the run to resume")
 
 
-def has_former_axes(config: Config, context: Context, file: Path | None) -> bool:
-    """Return whether the run to resume arranges its fields as releases up to 0.7.0. Collective."""
+def follow_weights(config: Config, context: Context) -> Config:
+    """Return `config` with the form of the inputs that `model.weights` has learned. Collective."""
+    if Path(config.model.weights or "").suffix != ckpt.SUFFIX:
+        return config
+    names = ["data.legacy_inputs"]
+    if "train" not in config.data.custom_splits:
+        names += AXES
 
-    def read() -> bool:
-        resumed = _read_resumed_spec(config, file)
-        if resumed is None:
-            return False
-        return not resumed.has_permutations
+    def read() -> Choices:
+        with suppress(*_UNREADABLE):
+            meta, _ = _read_start(config, resumes=False, file=None)
+            choices = {} if meta is None else _list_choices(meta.config, config)
+            return {name: choices[name] for name in names if name in choices}
+        return {}
 
-    return context.on_root(read, "looking for checkpoints", bool)
+    return _adopt(config, context.on_root(read, "reading model.weights", Choices), "model.weights")
+
+
+def _adopt(config: Config, choices: Choices, source: str) -> Config:
+    """Return `config` with `choices` in its unset settings, and log where a new run differs."""
+    new_run = apply_recommended(config)
+    unusual = [
+        f"{name} = {write_value(value)}"
+        for name, value in choices.items()
+        if read_setting(config, name) is None and _is_unusual(value, read_setting(new_run, name))
+    ]
+    if unusual:
+        logger.info(f"{', '.join(unusual)}, as in {source}")
+    return fill_unset(config, choices)
+
+
+def _is_unusual(value: object, recommended: object) -> bool:
+    return value is True if recommended is None else value != recommended
 
 
 def read_label_orders(config: Config, context: Context, file: Path | None) -> list[Shape]:
@@ -387,59 +407,14 @@ def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:
     """Return the stored settings of the run to resume; {} if there is no such run."""
     meta, is_new_run = _read_start(config, resumes=True, file=file)
     if is_new_run and in_memory:
-        return _read_settings_file(config)
+        return read_run_record(Path(config.train.output))
     return {} if is_new_run or meta is None else meta.config
-
-
-def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Path | None) -> Config:
-    """Set `data.legacy_inputs` if the run starts from a checkpoint that was trained that way."""
-    data = config.data
-    has_only_std = data.std is not None and data.mean is None
-    if data.legacy_inputs is not None or not (has_only_std or is_code(config.model.name)):
-        return config
-
-    def is_legacy() -> bool:
-        meta, _ = _read_start(config, resumes=resumes, file=file)
-        if meta is None or not meta.inputs:
-            return False
-        spec = ckpt.read_input_spec(meta, config.train.output)
-        return any(
-            (spec.apart and not field.dtype) or (has_only_std and len(field.std) < len(field.mean))
-            for field in spec.features
-        )
-
-    if not context.on_root(is_legacy, "looking for checkpoints", bool):
-        return config
-    logger.info("data.legacy_inputs = true, as in the checkpoint that the run begins from")
-    return replace(config, data=replace(data, legacy_inputs=True))
-
-
-def _follow_one_hot(
-    config: Config, context: Context, *, resumes: bool, file: Path | None
-) -> Config:
-    """Set `data.standardize_one_hot` if the run resumes a checkpoint that was trained that way."""
-    if config.data.standardize_one_hot is not None or not (resumes or file):
-        return config
-
-    def is_standardized() -> bool:
-        spec = _read_resumed_spec(config, file)
-        if spec is None:
-            return False
-        return any(one_hot_columns(field.columns, field.mean, field.std) for field in spec.features)
-
-    if not context.on_root(is_standardized, "looking for checkpoints", bool):
-        return config
-    logger.info("data.standardize_one_hot = true, as in the checkpoint that the run begins from")
-    return replace(config, data=replace(config.data, standardize_one_hot=True))
 
 
 def _follow_normalization(
     config: Config, context: Context, *, resumes: bool, file: Path | None
 ) -> Config:
-    """Keep the dataset's normalization of images if the resumed run was trained with it.
-
-    Before 0.5.0, a pretrained model's normalization was never used instead.
-    """
+    """Keep the dataset's normalization of images, if the resumed run was trained with it."""
 
     def is_by_field() -> bool:
         spec = _read_resumed_spec(config, file)
@@ -471,7 +446,7 @@ def _read_start(
 
 
 def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str, Any]:
-    """Return the starting checkpoint's values of the model options added after mpidl 0.1.0."""
+    """Return the starting checkpoint's values of the model options in `ADDED`."""
     meta, is_new_run = _read_start(config, resumes=resumes, file=file)
     model = {} if meta is None else meta.config.get("model", {})
     if meta is None or model.get("name") != config.model.name:
