@@ -24,13 +24,12 @@ from mpidl.collectives.backend import announce_gpus, create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig
 from mpidl.data.admission import DataAccess
-from mpidl.data.schema.plan import is_up_to_0_9
 from mpidl.errors import ConfigError, DryRunError
 from mpidl.inference.code_choice import check_trained_layout, choose_config
 from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, ModelSource
-from mpidl.inference.trained_spec import read_trained_spec, with_former_dimensions
 from mpidl.log import logger
+from mpidl.migrations.recovery.inputs import read_trained_spec, with_dimension_names
 from mpidl.modeling.build import check_same_parameters, rebuild_for_data
 from mpidl.modeling.custom.build import build_step_model, step_layer
 from mpidl.modeling.frozen import as_saved, build_for_inference
@@ -254,9 +253,7 @@ class LoadedRun(LoadedModel):
         activity = f"building the model of {path} for inference"
         with context.fail_together(activity):
             self.spec = read_trained_spec(meta, path)
-        if self.spec.plan is not None and is_up_to_0_9(meta.release):
-            self.spec = msgspec.structs.replace(self.spec, has_former_plan=True)
-        self.spec = self._trained_spec = with_former_dimensions(self.spec, meta, context)
+        self.spec = self._trained_spec = with_dimension_names(self.spec, meta, context)
         if tiles := self.options.tiles:
             self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
         self.path = path

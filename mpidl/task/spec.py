@@ -23,8 +23,6 @@ from mpidl.data.schema.plan import (
     AxisNames,
     OpenerPlan,
     ReadingPlan,
-    recall_plan,
-    without_parts_of_0_10,
 )
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
@@ -281,7 +279,7 @@ class StepData(msgspec.Struct, frozen=True):
     plan: ReadingPlan | None = None
 
     @staticmethod
-    def of(manifest: Manifest, *, up_to_0_9: bool) -> StepData:
+    def of(manifest: Manifest) -> StepData:
         """Describe a dataset, without its statistics."""
         fields = {
             name: msgspec.structs.replace(
@@ -289,7 +287,7 @@ class StepData(msgspec.Struct, frozen=True):
             )
             for name, field in manifest.fields.items()
         }
-        return StepData(fields, recall_plan(manifest.plan, up_to_0_9=up_to_0_9))
+        return StepData(fields, manifest.plan)
 
     def select(self, role: str) -> dict[str, Field]:
         """Return the fields that have a role."""
@@ -335,11 +333,10 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         grids: The dimensions, coordinates and time step of the training data, if it has any.
         spans_long_steps: Whether a long time step, such as a night, separated some training window
             from its label. A forecast then means the next row, and not one usual step later.
-        former_dimensions: For a model of 0.8.0 or earlier, the dimensions of each field in its
+        dimension_names: For a model without `grids`, the dimensions of each field in its
             training set, if they are needed and still known.
         step_data: For a custom step on a stored dataset, how to make its batches from new files.
         series_channels_first: The value of `model.series_channels_first`, if it is true.
-        has_former_plan: True if a release up to 0.9.0 has read the training files.
         interface: How a PyTorch module is called, unless it follows mpidl's convention.
         target_form: What a custom loss gets. If unset, floats have the shape of a single output.
     """
@@ -354,10 +351,9 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     transforms: InputTransforms | UnsetType = UNSET
     grids: StoredGrids | UnsetType = UNSET
     spans_long_steps: bool | UnsetType = UNSET
-    former_dimensions: dict[str, tuple[str, ...]] | UnsetType = UNSET
+    dimension_names: dict[str, tuple[str, ...]] | UnsetType = UNSET
     step_data: StepData | UnsetType = UNSET
     series_channels_first: bool | UnsetType = UNSET
-    has_former_plan: bool | UnsetType = UNSET
     interface: ModuleInterface | UnsetType = UNSET
     target_form: TargetForm | UnsetType = UNSET
 
@@ -462,7 +458,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def has_permutations(self) -> bool:
-        """Whether a field is arranged in a way that releases up to 0.7.0 did not know."""
+        """Whether the model gets the axes of some field in an explicit order."""
         return any(field.permutation for field in (*self.features, *self.target.fields))
 
     @property
@@ -495,7 +491,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             if plan and (plan.files or plan.picks or plan.opener)
         ]
         plan = self.plan
-        if plans or without_parts_of_0_10(plan) == without_parts_of_0_10(other.plan):
+        if plans or _without_optional_facts(plan) == _without_optional_facts(other.plan):
             plan = other.plan
         return msgspec.structs.replace(
             self,
@@ -506,7 +502,6 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             grids=other.grids,
             spans_long_steps=other.spans_long_steps,
             step_data=other.step_data,
-            has_former_plan=other.has_former_plan,
             target_form=other.target_form,  # it follows the code of the loss
             # How the dry run has succeeded may depend on the release and on the micro-batch size.
             interface=other.interface if self.packed == other.packed else self.interface,
@@ -594,9 +589,12 @@ def _normalized_as(
     )
 
 
-def plan_for_new_files(spec: InputSpec) -> ReadingPlan | None:
-    """Return the plan that reads new files like a model's training files."""
-    return recall_plan(spec.plan, up_to_0_9=bool(spec.has_former_plan))
+def _without_optional_facts(plan: ReadingPlan | None) -> ReadingPlan | None:
+    """Return a plan without the parts in which two datasets of the same samples may differ."""
+    if plan is None:
+        return None
+    columns = {name: msgspec.structs.replace(c, kept=None) for name, c in plan.columns.items()}
+    return msgspec.structs.replace(plan, columns=columns, undecoded=False)
 
 
 def _named_as(

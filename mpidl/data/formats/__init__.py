@@ -27,7 +27,7 @@ from mpidl.data.formats.stored import open_stored_dataset
 from mpidl.data.opener.file import FileResults, find_results
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.manifest import holds_dataset
-from mpidl.data.schema.plan import OPEN, READ_AS_0_9, UNTRAINED, ReadingPlan
+from mpidl.data.schema.plan import OPEN, READ_UNDECODED, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.grids.aligning import (
     align_and_pick,
@@ -221,7 +221,7 @@ def _open_inputs(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
-        source = _with_former_reading(source, plan)
+        source = _note_undecoded(source, plan)
         source = _with_warnings(report_joined(source), paths, roles, context)
         if may_be_table and not known:
             source = source.with_notes([_MAY_BE_TABLE])
@@ -278,16 +278,16 @@ def _with_opener(source: Source, results: FileResults | None) -> Source:
     return replace(source, plan=structs.replace(source.plan or OPEN, opener=opener))
 
 
-def _with_former_reading(source: Source, plan: ReadingPlan) -> Source:
-    """Keep `up_to_0_9` in the source's plan, with a warning, if it matters for these files."""
-    if not plan.up_to_0_9:
+def _note_undecoded(source: Source, plan: ReadingPlan) -> Source:
+    """Keep `undecoded` in the source's plan, with a warning, if it matters for these files."""
+    if not plan.undecoded:
         return source
     grids = [known["joined"].first for known in source.metadata.values() if "joined" in known]
     coordinates = [coordinate for grid in grids for coordinate in grid.coordinates.values()]
     if any(counts_360_day_months(coordinate.attributes) for coordinate in coordinates):
-        source = source.with_notes([READ_AS_0_9])
-    has_effect = READ_AS_0_9 in source.notes  # a table adds this warning itself
-    return replace(source, plan=source.plan and structs.replace(source.plan, up_to_0_9=has_effect))
+        source = source.with_notes([READ_UNDECODED])
+    has_effect = READ_UNDECODED in source.notes  # a table adds this warning itself
+    return replace(source, plan=source.plan and structs.replace(source.plan, undecoded=has_effect))
 
 
 def _with_warnings(

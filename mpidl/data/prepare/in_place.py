@@ -19,7 +19,6 @@ from mpidl.data.schema.manifest import (
     Manifest,
     Shard,
     new_manifest,
-    with_described_version,
 )
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices, overlaps
@@ -87,7 +86,7 @@ def place_samples(source: Source, specified: ReadingPlan, *, is_split: bool) -> 
         manifest = new_manifest("in-place", fields, _list_files(table), source.plan)
         manifest = replace(manifest, samples=len(numbers), table=table)
     optional = source.optional_labels if source.separate else []
-    manifest = with_described_version(with_source_grids(manifest, source))
+    manifest = with_source_grids(manifest, source)
     return PlacedSplit(manifest, windows, optional, source.missing)
 
 

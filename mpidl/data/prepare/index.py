@@ -45,7 +45,6 @@ from mpidl.data.schema.manifest import (
     Shard,
     save_manifest,
     stored_fields,
-    with_described_version,
 )
 from mpidl.data.schema.missing import MissingValues, with_nan
 from mpidl.data.sources.series_windows import with_windows
@@ -342,7 +341,7 @@ class _Scan:
         """Return the complete manifest, after all splits were read. Collective."""
         manifest = replace(self.plan.manifest, fields=self._complete(splits))
         if self.options.checksum or self.sources:
-            manifest = with_described_version(replace(manifest, shards=self._checksums(hashed)))
+            manifest = replace(manifest, shards=self._checksums(hashed))
         if self.options.statistics and self._sampled < manifest.samples:
             manifest = replace(manifest, sampled=self._sampled)
         if self.plan.windows is not None:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
-from mpidl.data.schema.plan import OPEN, is_up_to_0_9, label_kind, recall_plan, training_options
+from mpidl.data.schema.plan import OPEN, label_kind, training_options
 from mpidl.data.sources.samples import with_variable_axes
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -41,8 +41,7 @@ def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:
     )
     kinds = [label_kind(field.classes, field.class_names) for field in labels.values()]
     given = {"label": (earlier.plan or OPEN).label_columns or tuple(labels), **given}
-    plan = recall_plan(earlier.plan, up_to_0_9=is_up_to_0_9(earlier.release))
-    return training_options(features, labels, next(iter(kinds), None), plan, given)
+    return training_options(features, labels, next(iter(kinds), None), earlier.plan, given)
 
 
 def fit_to(source: Source, earlier: Manifest, where: str) -> Source:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.fixed_axes_up_to_0_9 import guess_fixed_axes
 from mpidl.data.schema.grid import NO_GRID, FieldGrid, GridAlignment
 from mpidl.data.schema.grid_comparison import INDEXED_AXES, is_unnamed, list_described_axes
+from mpidl.data.schema.indexed_axes import guess_fixed_axes
 
 
 def list_fixed_axes(

@@ -6,7 +6,6 @@ data. Attributes that are None or empty are undecided and get inferred from the 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, Protocol, TypeVar
@@ -16,6 +15,7 @@ from msgspec import Meta
 
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.log import WarningText
+from mpidl.migrations.reading_plans import UNDECODED_KEY
 
 Role = Literal["feature", "label", "other"]
 # number: continuous; class: integer categories; word: string categories; date: timestamps;
@@ -197,8 +197,8 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         files: How the arrays were selected; None if no option was needed.
         picks: The selections within each sample.
         skips_gaps: Whether windows omit the places where a regular time series lacks steps.
-        up_to_0_9: Whether files are read as by releases up to 0.9.0, for their datasets and models:
-            a month of a 360-day calendar has 30.44 days, and a category of pandas is its code.
+        undecoded: Whether a category of pandas is read as its code, and a month of a 360-day
+            calendar has 30.44 days. Only a migration sets it, for data that were read like this.
         opener: The function that has read the files; None if they were read directly.
         from_xarray: Whether `fit` has read an `xarray.Dataset` by the names of its axes.
     """
@@ -215,7 +215,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     files: FilePlan | None = None
     picks: tuple[AxisPick, ...] = ()
     skips_gaps: bool = False
-    up_to_0_9: bool = False
+    undecoded: bool = msgspec.field(default=False, name=UNDECODED_KEY)
     opener: OpenerPlan | None = None
     from_xarray: bool = False
 
@@ -256,7 +256,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             specified.files or self.files,
             (*self.picks, *specified.picks),
             self.skips_gaps or specified.skips_gaps,
-            self.up_to_0_9 or specified.up_to_0_9,
+            self.undecoded or specified.undecoded,
             specified.opener or self.opener,
             self.from_xarray or specified.from_xarray,
         )
@@ -265,55 +265,16 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
 _OPEN_COLUMN = ColumnPlan()
 _OPEN_ARRAY = ArrayPlan()
 OPEN = ReadingPlan()  # the empty plan: everything is undecided
-READ_AS_0_9 = WarningText(
-    "the training data were read by mpidl 0.9.0 or earlier, so these files are read in the same "
-    "way: with 30.44 days in a 360-day calendar's month, and with pandas' internal codes and "
-    "names. To correct that, shard or index the training files again, and train a new model"
+READ_UNDECODED = WarningText(
+    "these files are read like the training data: with 30.44 days in a 360-day calendar's month, "
+    "and with pandas' internal codes and names. To correct that, shard or index the training "
+    "files again, and train a new model"
 )
 
 
 def has_selection(plan: ReadingPlan | None) -> bool:
-    """Return whether a plan has parts that releases up to 0.7.0 cannot read."""
+    """Return whether a plan has --sel, --isel or --skip-gaps."""
     return plan is not None and bool(plan.picks or plan.skips_gaps)
-
-
-def has_grid_selection(plan: ReadingPlan | None) -> bool:
-    """Return whether a plan has parts that releases up to 0.8.0 cannot read."""
-    if plan is None:
-        return False
-    return any(pick.among for pick in plan.picks) or bool(plan.series and plan.series.thinning)
-
-
-def has_parts_of_0_10(plan: ReadingPlan | None) -> bool:
-    """Return whether a plan has parts that releases up to 0.9.0 cannot read."""
-    if plan is None:
-        return False
-    return plan.up_to_0_9 or any(column.kept for column in plan.columns.values())
-
-
-def has_parts_of_0_13(plan: ReadingPlan | None) -> bool:
-    """Return whether a plan has parts that releases up to 0.12.0 cannot read."""
-    return plan is not None and (plan.opener is not None or plan.from_xarray)
-
-
-def without_parts_of_0_10(plan: ReadingPlan | None) -> ReadingPlan | None:
-    """Return the plan that release 0.9.0 would have stored for the same command."""
-    if plan is None:
-        return None
-    columns = {name: msgspec.structs.replace(c, kept=None) for name, c in plan.columns.items()}
-    return msgspec.structs.replace(plan, columns=columns, up_to_0_9=False)
-
-
-def is_up_to_0_9(release: str) -> bool:
-    """Return whether a file is older than 0.10.0. The oldest files name no release."""
-    return not release or re.match(r"0\.\d\.", release) is not None
-
-
-def recall_plan(stored: ReadingPlan | None, *, up_to_0_9: bool) -> ReadingPlan | None:
-    """Return a stored plan for reading new files, given the age of its dataset."""
-    if stored is None or not up_to_0_9:
-        return stored
-    return msgspec.structs.replace(stored, up_to_0_9=True)
 
 
 def _either(base: _Part | None, overrides: _Part | None) -> _Part | None:
@@ -343,7 +304,7 @@ class StoredField(Protocol):
 
     @property
     def reference(self) -> Mapping[str, float | str] | None:
-        """Return `Field.reference`, which is None in files of mpidl 0.1.0."""
+        """Return `Field.reference`, or None if the file lacks that key."""
 
     @property
     def missing(self) -> tuple[float, ...]:
@@ -363,10 +324,9 @@ class TrainingData:
         labels: Name of each label field -> its sample shape.
         label_kind: Whether labels are continuous ("number") or class indices without names
             ("class"); None if the classes have names.
-        unplanned: Whether the data were read before reading plans existed (mpidl 0.1.0 and 0.2.0).
-            Those releases took every number as written and applied fewer CF attributes.
-        raw_numbers: Whether the training data were read without applying any file attribute (mpidl
-            0.1.0).
+        unplanned: Whether the training data have no reading plan. They then took every number as
+            written, and applied fewer CF attributes.
+        raw_numbers: Whether the training data were read without applying any file attribute.
     """
 
     features: Mapping[str, tuple[int, ...]] = field(default_factory=dict)

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
 from mpidl.data.schema.grid_comparison import is_same_step
-from mpidl.data.schema.manifest import Manifest, with_described_version
+from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.plan import AxisNames, ReadingPlan, SeriesPlan
 from mpidl.data.schema.ranges import Indices, expand_ranges
@@ -78,7 +78,7 @@ def with_source_grids(manifest: Manifest, samples: Source) -> Manifest:
     if not has_grids or (grids := describe_grids(samples)) is None:
         return manifest
     stored = grids.excerpt(grids.fields)
-    return with_described_version(msgspec.structs.replace(manifest, grids=stored))
+    return msgspec.structs.replace(manifest, grids=stored)
 
 
 def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> Manifest:
@@ -98,9 +98,7 @@ def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> M
             reference={**(fields[name].reference or {}), **settings},
             axis_names=_with_time(fields[name]),
         )
-    return with_described_version(
-        msgspec.structs.replace(steps, fields=fields, samples=windows.samples, windows=windows)
-    )
+    return msgspec.structs.replace(steps, fields=fields, samples=windows.samples, windows=windows)
 
 
 def _with_time(step: Field) -> AxisNames:

@@ -58,7 +58,7 @@ def to_seconds(
         return numbers
     cftime = load_extra("cftime", "reading time coordinates")
     lengths = _OTHER_UNITS
-    if calendar.lower() == "360_day" and not plan.up_to_0_9:
+    if calendar.lower() == "360_day" and not plan.undecoded:
         lengths = _UNITS_OF_360_DAYS
     days = lengths.get(match[1].lower().removesuffix("s"))
     # cftime rejects month 0, day 0 and 24:00, which files do contain, so the clock is added here.

@@ -13,14 +13,14 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
-from mpidl.data.schema.plan import OPEN, READ_AS_0_9, ReadingPlan
+from mpidl.data.schema.plan import OPEN, READ_UNDECODED, ReadingPlan
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.sources.hdf5_discovery import list_variables
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.hdf5 import h5py, has_plain_records, is_record, open_file, trusted_dataset
-from mpidl.data.tables.pandas_names import join_levels, read_names_up_to_0_9, read_pickled_names
+from mpidl.data.tables.pandas_names import join_levels, read_pickled_names, read_pickled_strings
 from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import StoredTable, unique_names
 from mpidl.errors import DataError, UnreadableError, nearest
@@ -72,9 +72,9 @@ class Hdf5Table(StoredTable):
         notes: list[str] = []
         for path in paths:
             table, columns = _choose(path, wanted, notes)
-            if plan.up_to_0_9 and (former := _as_up_to_0_9(path, table, columns, plan)) != columns:
-                columns = former
-                notes.append(READ_AS_0_9)
+            if plan.undecoded and (plain := _undecode(path, table, columns, plan)) != columns:
+                columns = plain
+                notes.append(READ_UNDECODED)
             self._places[path] = columns
             check_same_columns((paths[0], [*self._places[paths[0]]]), (path, [*columns]))
         first = self._places[paths[0]]
@@ -144,13 +144,13 @@ def _has_numbers(values: Iterable[object]) -> bool:
     return False
 
 
-def _as_up_to_0_9(
+def _undecode(
     path: Path, table: str, columns: Mapping[str, StoredColumn], plan: ReadingPlan
 ) -> dict[str, StoredColumn]:
-    """Return the columns with the names and category codes that an earlier plan has seen."""
-    former = find_tables(path, up_to_0_9=True).get(table, {})
-    if any(name in plan.columns or name in plan.names for name in former.keys() - columns.keys()):
-        columns = former
+    """Return the columns with the names and category codes that an `undecoded` plan has seen."""
+    plain = find_tables(path, undecoded=True).get(table, {})
+    if any(name in plan.columns or name in plan.names for name in plain.keys() - columns.keys()):
+        columns = plain
     result = dict(columns)
     for name, column in columns.items():
         words = plan.column(plan.names.get(name, name)).words
@@ -187,14 +187,14 @@ def _read_bits(dataset: h5py.Dataset, kind: h5py.h5t.TypeID, start: int, stop: i
     return bits
 
 
-def find_tables(path: Path, *, up_to_0_9: bool = False) -> dict[str, dict[str, StoredColumn]]:
+def find_tables(path: Path, *, undecoded: bool = False) -> dict[str, dict[str, StoredColumn]]:
     """Return the columns of each table in a file by its HDF5 path. Links are not followed.
 
     Args:
-        up_to_0_9: Find only the tables and column names that releases up to 0.9.0 have found.
+        undecoded: Omit the tables with booleans, and take any pickled string for a column name.
     """
     with reading(path), open_file(path) as file:
-        return dict(_walk(file, "", path, up_to_0_9))
+        return dict(_walk(file, "", path, undecoded))
 
 
 def _note_unread(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, ...]:
@@ -237,7 +237,7 @@ def _note_dates(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, .
 
 
 def _walk(
-    group: Any, prefix: str, file: Path, up_to_0_9: bool
+    group: Any, prefix: str, file: Path, undecoded: bool
 ) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
     pandas_type = str(read_attribute(group, "pandas_type") or "")
     if pandas_type == "frame":
@@ -252,19 +252,19 @@ def _walk(
             continue
         item = group[name]
         if isinstance(item, h5py.Group) and prefix.count("/") < DEEPEST:
-            yield from _walk(item, f"{prefix}{name}/", file, up_to_0_9)
+            yield from _walk(item, f"{prefix}{name}/", file, undecoded)
         elif isinstance(item, h5py.Dataset) and len(item.shape or ()) == 1:
-            columns = _records(item, prefix + name, up_to_0_9)
+            columns = _records(item, prefix + name, undecoded)
             if columns:
                 table = prefix.rstrip("/") if pandas_type == "frame_table" else prefix + name
                 yield table, columns
 
 
-def _records(dataset: Any, path: str, up_to_0_9: bool) -> dict[str, StoredColumn]:
+def _records(dataset: Any, path: str, undecoded: bool) -> dict[str, StoredColumn]:
     """Return the columns of a compound HDF5 dataset, or {} for any other."""
     kind = dataset.id.get_type()
     is_compound = kind.get_class() == h5py.h5t.COMPOUND
-    if not (is_compound and has_plain_records(kind, allow_bits=not up_to_0_9)):
+    if not (is_compound and has_plain_records(kind, allow_bits=not undecoded)):
         return {}
     columns: list[tuple[str, StoredColumn]] = []
     for index in range(kind.get_nmembers()):
@@ -277,7 +277,7 @@ def _records(dataset: Any, path: str, up_to_0_9: bool) -> dict[str, StoredColumn
             if name != "index" or "index_kind" not in dataset.attrs:  # skip pandas' row index
                 columns.append((name, column))
             continue
-        names = _block_names(dataset, name, up_to_0_9)
+        names = _block_names(dataset, name, undecoded)
         size = member.get_array_dims()
         if len(size) == 1 and len(names) == size[0]:
             columns += [(key, column._replace(place=place)) for place, key in enumerate(names)]
@@ -294,12 +294,12 @@ def _by_name(columns: Iterable[tuple[str, StoredColumn]]) -> dict[str, StoredCol
     return named
 
 
-def _block_names(dataset: Any, block: str, up_to_0_9: bool) -> list[str]:
+def _block_names(dataset: Any, block: str, undecoded: bool) -> list[str]:
     """Return the column names of a pandas block from their pickled list, without unpickling it."""
     try:
         raw = dataset.attrs.get(f"{block}_kind", b"")
         pickled = raw.encode("latin-1") if isinstance(raw, str) else bytes(raw)
-        return read_names_up_to_0_9(pickled) if up_to_0_9 else read_pickled_names(pickled)
+        return read_pickled_strings(pickled) if undecoded else read_pickled_names(pickled)
     except (*DAMAGED, IndexError):
         return []
 
@@ -358,8 +358,8 @@ def _choose(
     tables = find_tables(path)
     if wanted is None and len(tables) == 1:
         (wanted,) = tables
-    elif wanted is None and len(former := find_tables(path, up_to_0_9=True)) == 1:
-        (wanted,) = former  # the only table that 0.9.0 could read
+    elif wanted is None and len(plain := find_tables(path, undecoded=True)) == 1:
+        (wanted,) = plain  # a stored plan may not name its table
         notes.append(f"only the table {wanted!r} is read; --table selects another")
     if not tables and not wanted:
         what = "has no table whose column names are strings, numbers or levels of these"

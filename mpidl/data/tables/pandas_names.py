@@ -17,8 +17,8 @@ def join_levels(levels: Iterable[str]) -> str:
     return ".".join(filter(None, levels))[:MAX_NAME]
 
 
-def read_names_up_to_0_9(pickled: bytes) -> list[str]:
-    """Return all strings of a pickle, which releases up to 0.9.0 have taken for the names."""
+def read_pickled_strings(pickled: bytes) -> list[str]:
+    """Return all strings of a pickle, which are the names for `ReadingPlan.undecoded`."""
     return [str(text) for code, text, _ in pickletools.genops(pickled) if code.name in _STRINGS]
 
 

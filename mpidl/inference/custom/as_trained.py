@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
-from mpidl.checkpoint import Meta
 from mpidl.comm.context import together
 from mpidl.data.formats import choose_importers
 from mpidl.data.opener.file import find_results
@@ -18,38 +16,19 @@ from mpidl.data.schema.column_units import describe_other_units
 from mpidl.data.schema.field import Field, FieldMeaning, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import TRAINING_DATA
-from mpidl.data.schema.manifest import NAME, parse_manifest, read_stored_manifest
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
 from mpidl.data.sources.grids.aligning import align_with_model
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
-from mpidl.errors import DataError, MpidlError
-from mpidl.files.outages import ignoring_all_but_outages
+from mpidl.errors import DataError
 from mpidl.inference.inputs.samples import open_as_trained
 from mpidl.task.spec import (
     InputSpec,
     StepData,
-    plan_for_new_files,
     reading_spec,
 )
-
-
-def find_former_table(meta: Meta) -> StepData | None:
-    """Describe the training table of a checkpoint up to 0.9.0, if its dataset is unchanged.
-
-    Such a checkpoint has no column names, but it has the path and the SHA-256 of the manifest.
-    """
-    if not meta.origins or not meta.origins[-1].data:
-        return None
-    place, expected = next(iter(meta.origins[-1].data.items()))
-    with ignoring_all_but_outages(MpidlError, OSError):
-        stored = read_stored_manifest(place)
-        if hashlib.sha256(stored).hexdigest() == expected:
-            trained = StepData.of(parse_manifest(stored, Path(place, NAME)), up_to_0_9=True)
-            return trained if trained.is_table else None
-    return None
 
 
 def holds_table(paths: Sequence[Path], trained: StepData, options: Options) -> bool:
@@ -105,7 +84,7 @@ def open_step_arrays(
     """Open any arrays, which may differ from the trained ones. Collective like `open_table`."""
     trained, where = spec.step_data, name_files(paths)
     options = recall_array_options(spec, options)
-    source = open_for_step(paths, plan_for_new_files(spec), options, scored=scored)
+    source = open_for_step(paths, spec.plan, options, scored=scored)
     with together(options.get("context"), f"opening {where}"):
         if not options.get("by_position"):
             source = align_with_model(source, spec.grids or None, spec.plan, where, aligns=aligns)

@@ -43,16 +43,15 @@ from mpidl.data.volumes import (
 )
 from mpidl.errors import DataError, MpidlError, Reason, with_reason
 from mpidl.files import reading
-from mpidl.inference.inputs.axes_up_to_0_8 import settle_axis_order
 from mpidl.inference.inputs.columns import lacks_target_columns, regroup_columns
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.predict import Predictor
 from mpidl.messages import MessageText, Option
+from mpidl.migrations.recovery.axis_order import settle_axis_order
 from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn.losses.base import squeeze
 from mpidl.storage import content_sha256
 from mpidl.task import FieldSpec, InputSpec, Task
-from mpidl.task.spec import plan_for_new_files
 
 NAME_IT = MessageText(
     "name the field, or the column of a table, with ",
@@ -624,7 +623,7 @@ def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:
         {field.name: field for field in fields} for fields in (spec.features, target.fields)
     )
     kind = label_kind(target.classes, target.class_names)
-    return training_options(features, labels, kind, plan_for_new_files(spec), options)
+    return training_options(features, labels, kind, spec.plan, options)
 
 
 def is_dataset(paths: Sequence[Path]) -> bool:

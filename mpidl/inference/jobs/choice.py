@@ -38,7 +38,7 @@ from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.files import reading
-from mpidl.inference.custom.as_trained import find_former_table, holds_table, recall_array_options
+from mpidl.inference.custom.as_trained import holds_table, recall_array_options
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.entrance import open_new
 from mpidl.inference.inputs.samples import (
@@ -56,6 +56,7 @@ from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
+from mpidl.migrations.recovery.inputs import find_training_table
 from mpidl.modeling.prediction import describe_output_units
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
@@ -275,14 +276,14 @@ class WorkChooser:
         """Open files like the training table, or return None if they must be read on their own.
 
         Files that lack the trained columns are read on their own if the user has named the
-        features, if they fit as they are, or if the checkpoint is from 0.9.0 or earlier.
+        features, if they fit as they are, or if the checkpoint lacks `step_data`.
         """
         predictor = self._predictor
         context = self._context
         options = self._settings.source
-        is_former = not predictor.spec.step_data and isinstance(predictor.loaded, LoadedRun)
-        if is_former and predictor.config.data.stored:
-            find = partial(find_former_table, predictor.meta)
+        lacks_step_data = not predictor.spec.step_data and isinstance(predictor.loaded, LoadedRun)
+        if lacks_step_data and predictor.config.data.stored:
+            find = partial(find_training_table, predictor.meta)
             table = context.on_root(find, "reading the training columns", StepData | None)
         with context.fail_together("choosing the data"):
             is_table = table is not None and holds_table(paths, table, options)
@@ -293,7 +294,7 @@ class WorkChooser:
         except DataError as error:
             if context.size > 1 and not error.agreed:
                 raise
-            if is_former or options.get("features") or self._fits_as_it_is(paths, table):
+            if lacks_step_data or options.get("features") or self._fits_as_it_is(paths, table):
                 return None
             raise
 

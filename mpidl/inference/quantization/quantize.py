@@ -76,8 +76,6 @@ def quantize(
         buffers = quantize_buffers(model, about)
     plain = {"parts": (), "ranks": 0, "shared": {}, "own": {}, "sample_hashes": {}}
     meta = msgspec.structs.replace(predictor.meta, quantized=about, **plain)
-    if predictor.spec.has_former_plan:  # the new file's release no longer shows that
-        meta = msgspec.structs.replace(meta, inputs=meta.inputs | {"has_former_plan": True})
     if meta.external is not None:  # the file must not depend on the run's folder
         weights, tensors = model.parameters.external, meta.external.tensors
         blocks = [weights.read_block(name, 0, weights.values[name].nbytes) for name in tensors]

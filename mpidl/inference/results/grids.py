@@ -26,7 +26,7 @@ from mpidl.data.schema.grid_comparison import (
     is_unnamed,
 )
 from mpidl.data.sources.grids.target_axes import AxisOfGrid, is_same_axis
-from mpidl.inference.results.grids_up_to_0_9 import GuessedGrids
+from mpidl.inference.results.guessed_grids import GuessedGrids
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
 

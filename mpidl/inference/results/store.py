@@ -51,6 +51,7 @@ from mpidl.inference.results.parts import PartFiles, Place
 from mpidl.inference.results.spilled import BLOCK_BYTES, SpilledArray
 from mpidl.launch.supervisor.notes import note_chunk
 from mpidl.log import logger
+from mpidl.migrations.predictions import lacks_row_checksums
 
 Columns = Mapping[str, NDArray[Any] | SpilledArray]
 Masks = Mapping[int, NDArray[np.bool_]]  # the rows to keep, of the chunks that have bad records
@@ -60,7 +61,6 @@ NOTE = "/note"  # no output has this name
 PLACES = "part places"  # for each chunk and variable-size output: where its values are
 SYNC_SECONDS = 5.0  # minimum time between syncs; a chunk counts as done only after a sync
 MAX_FRAGMENTS = 4096  # partial pages that wait in memory for the next sync
-UNVERIFIED = ("0.1.0", "0.2.0", "0.3.0", "0.4.0")  # releases that stored no checksums of rows
 
 
 class OtherPrediction(DataError):
@@ -291,7 +291,7 @@ class PredictionFile:
         keys = sorted({*known, *wanted} - {"model"})  # the same weights may have another path
         other = [key for key in keys if known.get(key) != wanted.get(key)]
         self._needs_notes = "model" in known
-        if not self._needs_notes:  # an earlier release, which stored less about the model
+        if not self._needs_notes:  # a job without the key "model" has stored fewer keys
             other = [key for key in other if key in known]
         # These changes are remedies for errors, and leave the finished chunks valid.
         harmless = {"batch_size"} | ({"truncate"} - known.keys())
@@ -304,7 +304,7 @@ class PredictionFile:
                 file=self.path,
                 remedy="give the same command as before, or start again with --restart",
             )
-        if lacks_ids or (version in UNVERIFIED and self._context.nodes > 1):
+        if lacks_ids or (lacks_row_checksums(version) and self._context.nodes > 1):
             reason = "wrote other columns" if lacks_ids else "could lose rows on several nodes"
             logger.notice(
                 f"{self.path}: this prediction starts again, because mpidl {version} began it, "

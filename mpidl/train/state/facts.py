@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.grid import NO_GRIDS
-from mpidl.data.schema.plan import is_up_to_0_9
 from mpidl.data.sources.grids.target_axes import link_target_axes
 from mpidl.data.sources.layout.skipped_steps import SKIP
 from mpidl.data.storage.described.origins_file import find_origins
@@ -38,15 +37,11 @@ def record_module_call(parts: Parts) -> ModuleCall | None:
 def record_data_facts(parts: Parts, context: Context) -> InputSpec:
     """Return the run's `InputSpec` with the facts about its axes and windows. Collective."""
     spec = parts.task.spec
-    first = readers_of(parts.data.train)[0].manifest
-    is_former = is_up_to_0_9(first.release)
-    if is_former and spec.plan is not None:
-        spec = replace(spec, has_former_plan=True)
     if spec.task == CUSTOM:
         from mpidl.data.custom.reader import CustomReader
 
         if not isinstance(parts.data.train, CustomReader):
-            step_data = StepData.of(parts.data.train.manifest, up_to_0_9=is_former)
+            step_data = StepData.of(parts.data.train.manifest)
             spec = replace(spec, step_data=step_data)
     if spec.grids:
         features = [field.name for field in spec.features]

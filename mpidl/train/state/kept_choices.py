@@ -21,7 +21,7 @@ from mpidl.config import Config, DataConfig
 from mpidl.config.load import WRITER, read_run_record
 from mpidl.config.recommended import apply_recommended, fill_unset, read_setting
 from mpidl.config.transforms import settle_transforms
-from mpidl.data import Field, LaneSampler
+from mpidl.data import Field
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.data.schema.grid_comparison import compare_grids
 from mpidl.errors import CheckpointError, MpidlError
@@ -32,19 +32,15 @@ from mpidl.migrations.model_options_14 import ADDED
 from mpidl.modeling.matching import list_label_orders
 from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.defaults import as_option
-from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.options import Positive
 from mpidl.task import InputSpec
 from mpidl.task.rounding import keep_saved_rounding
 from mpidl.task.spec import Shape
 from mpidl.task.transforms import InputTransforms
-from mpidl.train.feed.batches import Feed
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.usercode.code import is_code
 from mpidl.usercode.stored_models import StoredModel, using_stored
 
-FIRST = 1  # 0.1.0; it drew the samples in another order, and LAMB had another eps
-LAMB_EPS = 1e-8
 # Errors of reading a saved run's settings. Restoring the run reports them.
 _UNREADABLE = MpidlError, OSError, KeyError, TypeError, msgspec.DecodeError
 # The settings that a run takes from its checkpoint, unless the user has set them
@@ -465,38 +461,3 @@ def _inherit_generation_options(
         stored = stored | {"context": positions[1][0]}  # includes the window that it was trained on
     given = asdict(config.model.options)
     return {key: value for key, value in stored.items() if not given[key]}
-
-
-class FormerRelease:
-    """Keeps the behavior of mpidl 0.1.0 for a run that this release started.
-
-    Args:
-        window_bytes: The setting `data.window_bytes`.
-    """
-
-    def __init__(self, window_bytes: int, feed: Feed, optimizer: Optimizer) -> None:
-        self._window_bytes = window_bytes
-        self._feed = feed
-        self._optimizer = optimizer
-        self._by = 0
-
-    def state(self) -> RunState:
-        """Return a state that records that mpidl 0.1.0 started the run; empty for other runs."""
-        state = RunState()
-        if self._by:
-            state.set_numbers(by=self._by)
-        return state
-
-    def load_state(self, state: RunState) -> None:
-        """If mpidl 0.1.0 started the run, restore that release's sample order and LAMB `eps`."""
-        if int(state.take_number("by", 0)) != FIRST or self._by:
-            return
-        from mpidl.data.loading.legacy_sampler import FormerSampler
-
-        self._by, sampler, optimizer = FIRST, self._feed.sampler, self._optimizer
-        # 0.1.0 had no weighted sampling
-        if type(sampler) is LaneSampler and sampler.strata is None and sampler.order == "lanes":
-            sample_bytes = self._feed.loader.reader.manifest.sample_bytes
-            self._feed.draw_as(FormerSampler.like(sampler, sample_bytes, self._window_bytes))
-        if isinstance(optimizer, LAMB) and optimizer.options.eps == LAMB.Options().eps:
-            optimizer.options = replace(optimizer.options, eps=LAMB_EPS)

@@ -44,6 +44,7 @@ from mpidl.files.outages import (
     retrying,
 )
 from mpidl.log import logger
+from mpidl.migrations.recovery.first_release import FirstReleaseRun
 from mpidl.modeling.python_state import (
     SECTION,
     forget_initial_values,
@@ -61,7 +62,6 @@ from mpidl.train.optimization.build import Rates
 from mpidl.train.state.best import BestCheckpoint
 from mpidl.train.state.changes import list_changed_values, record_changes, settings_to_store
 from mpidl.train.state.facts import record_data_facts, record_module_call
-from mpidl.train.state.kept_choices import FormerRelease
 from mpidl.train.state.output_folder import prepare_folder
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
@@ -104,7 +104,7 @@ class Saver:
             "average": average,
             "rate": parts.rate,
             **parts.step.stateful,
-            "begun": FormerRelease(config.data.window_bytes, parts.feed, parts.step.optimizer),
+            "begun": FirstReleaseRun(config.data.window_bytes, parts.feed, parts.step.optimizer),
         }
         # Not among the stateful parts, which are reloaded after checkpoints within an epoch.
         self.add_callbacks: Callable[[RunState, bool], None] = lambda state, alone: None

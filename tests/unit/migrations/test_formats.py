@@ -15,9 +15,8 @@ from mpidl.checkpoint.stores import node_memory
 from mpidl.cli.main import main
 from mpidl.cluster.records import Submission, load_records, save_script
 from mpidl.collectives.dispatch import TABLE_VERSION, load_table
-from mpidl.data.loading.legacy_sampler import FormerSampler
 from mpidl.data.loading.sampler import sample_numbers
-from mpidl.data.prepare.growing.records import GRIDS_FILE_VERSION
+from mpidl.data.prepare.growing.records import RECORD_VERSION
 from mpidl.data.schema import manifest
 from mpidl.data.storage.described.origins_file import load_origins, with_origins
 from mpidl.errors import DataError
@@ -26,6 +25,7 @@ from mpidl.inference.results.journal import JOURNAL_VERSION
 from mpidl.migrations import STEPS
 from mpidl.migrations.opening import FORMATS
 from mpidl.migrations.parameters_1 import rename
+from mpidl.migrations.recovery.first_release import PhiloxSampler
 from mpidl.migrations.stamps import STAMP_VERSION
 from mpidl.security.sealing.format import MAGIC
 from tests.support.raising import raises
@@ -43,7 +43,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         "sample origins": STAMP_VERSION,
         "file event": STAMP_VERSION,
         "job record": STAMP_VERSION,
-        "writer record": GRIDS_FILE_VERSION,
+        "writer record": RECORD_VERSION,
         "run outcome": STAMP_VERSION,
         "flight record": int(flight.MAGIC[-1:]),
         "flight file": int(flight.NODE_MAGIC[-1:]),
@@ -53,7 +53,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         versions = list(FORMATS[kind].versions)
         assert versions[-1] == version and versions == sorted(versions)
         if kind == "data set":
-            del versions[versions.index(manifest.PLAIN_VERSION) : -1]  # read without a migration
+            del versions[versions.index(manifest.FIRST_UNMIGRATED) : -1]  # read without a migration
         elif kind in ("writer record", "node snapshot"):
             del versions[:-1]
         assert [(kind, one) for one in versions[:-1]] == [key for key in STEPS if key[0] == kind]
@@ -155,7 +155,7 @@ def test_the_order_of_samples_is_that_of_0_1_0(ranks: int) -> None:
     for window, steps in drawn.items():
         found: list[list[int]] = [[] for _ in range(3)]
         for rank in range(ranks):
-            sampler = FormerSampler(50, 4, rank, ranks, seed=7, window=window)
+            sampler = PhiloxSampler(50, 4, rank, ranks, seed=7, window=window)
             rows = [
                 sample_numbers(one.pieces, np.asarray(step)).tolist()
                 for one in sampler.windows(2, 2)

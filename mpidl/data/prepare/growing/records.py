@@ -15,24 +15,19 @@ from mpidl.data.prepare.fields import Tally
 from mpidl.data.schema.field import Count, Field
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.schema.grids_file import count_large_values, without_large_coordinates
-from mpidl.data.schema.manifest import (
-    MAX_MANIFEST_BYTES,
-    Shard,
-    is_direct_shard,
-)
+from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, Shard
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.writer_record import SignedWriterRecord
 from mpidl.files import check_file_size, writing
 from mpidl.files.outages import retrying
-from mpidl.migrations.stamps import STAMP_VERSION, add_version
+from mpidl.migrations.stamps import add_version
 from mpidl.storage import write_sealed
 from mpidl.storage.signatures import sign_record
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
-DIRECT_VERSION = 2  # 0.10.0 would write an invalid manifest for shards without a SHA-256
-GRIDS_FILE_VERSION = 3  # 0.11.0 would drop the large coordinates
+RECORD_VERSION = 3
 Tallies = dict[str, Tally]
 WorkFile = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
 # The encoded values of each rank; an empty entry stands for the values of rank 0
@@ -145,12 +140,10 @@ def save_writer_record(
     path: Path, record: WriterState | CommitRecord, key: SealingKey | None
 ) -> None:
     """Replace a record durably. It contains its signature, so that one rename replaces both."""
-    version = DIRECT_VERSION if any(map(is_direct_shard, record.shards)) else STAMP_VERSION
     if isinstance(record, WriterState) and record.schema and record.grids_sha256:
         record = replace(record, schema=replace(record.schema, grids=record.schema.repeated_grids))
-        version = GRIDS_FILE_VERSION
     content = codec.pack(record)
     check_file_size(path, len(content), MAX_MANIFEST_BYTES * 99 // 100)  # room for sealing
     stored = SignedWriterRecord(content, hashlib.sha256(content).digest(), sign_record(content))
     with writing(path):
-        write_sealed(path, msgspec.msgpack.encode(add_version(stored, version)), key)
+        write_sealed(path, msgspec.msgpack.encode(add_version(stored, RECORD_VERSION)), key)

@@ -19,7 +19,6 @@ from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column, to_utf8
 from mpidl.data.sources.layout.dates import EPOCH, read_clock
-from mpidl.data.sources.layout.gaps_up_to_0_9 import guess_gaps
 from mpidl.data.sources.layout.places import (
     MovingCoordinate,
     SourcePlaces,
@@ -32,6 +31,7 @@ from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import MpidlError
 from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.log import logger
+from mpidl.migrations.recovery.gaps import guess_gaps
 
 MAX_ID_LENGTH = 256  # characters; a longer string is text
 MAX_SECONDS = 9e12  # since 1970; beyond this, datetime64 in microseconds overflows

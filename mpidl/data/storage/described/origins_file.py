@@ -12,7 +12,7 @@ import msgspec
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field, is_cut
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
-from mpidl.data.schema.manifest import Manifest, with_described_version
+from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import check_file_size, read_limited, reading
 from mpidl.files.decoding import decode_msgpack
@@ -41,7 +41,7 @@ def save_origins(folder: Path, origins: SampleOrigins, seal: SealingKey | None) 
 
 def with_origins(manifest: Manifest, digest: str) -> Manifest:
     """Return the manifest with the result of `save_origins`."""
-    return with_described_version(msgspec.structs.replace(manifest, origins=digest))
+    return msgspec.structs.replace(manifest, origins=digest)
 
 
 def verify_origins(path: Path, manifest: Manifest) -> None:

@@ -128,7 +128,7 @@ def test_outputs_follow_the_stored_links(monkeypatch, capfd):
     train("mlp", 'defaults = "0.10"', defaults=False)
     assert "lat follows lat of u" in "".join(capfd.readouterr())
     for name in ("link_axes", "match_sizes", "describe_unknown_target"):
-        monkeypatch.delattr(f"mpidl.inference.results.grids_up_to_0_9.GuessedGrids.{name}")
+        monkeypatch.delattr(f"mpidl.inference.results.guessed_grids.GuessedGrids.{name}")
     save("b.nc", u=array.assign_coords(lat=array.lat + 1))
     np.testing.assert_array_equal(predict("b.nc").value.lat, array.lat + 1)
 

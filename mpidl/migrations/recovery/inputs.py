@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from mpidl.checkpoint import Meta, read_input_spec
 from mpidl.comm.context import Context
-from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.schema.manifest import NAME, load_manifest, parse_manifest, read_stored_manifest
 from mpidl.data.schema.plan import OPEN, FilePlan
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.errors import MpidlError
 from mpidl.files.outages import ignoring_all_but_outages
-from mpidl.task import InputSpec
+from mpidl.task.spec import InputSpec, StepData
 
 _Dimensions = dict[str, tuple[str, ...]]
 
@@ -26,7 +27,7 @@ def find_ambiguous_plan(spec: InputSpec) -> FilePlan | None:
     return files if any(len({*shape}) < len(shape) for shape in files.shapes.values()) else None
 
 
-def with_former_dimensions(spec: InputSpec, meta: Meta, context: Context) -> InputSpec:
+def with_dimension_names(spec: InputSpec, meta: Meta, context: Context) -> InputSpec:
     """Add the dimensions of the training set, if they matter and it still exists. Collective."""
     if find_ambiguous_plan(spec) is None or not meta.origins:
         return spec
@@ -40,7 +41,23 @@ def with_former_dimensions(spec: InputSpec, meta: Meta, context: Context) -> Inp
                     return {name: grid.names for name, grid in grids.items()}
         return {}
 
-    return replace(spec, former_dimensions=context.on_root(read, "reading the axes", _Dimensions))
+    return replace(spec, dimension_names=context.on_root(read, "reading the axes", _Dimensions))
+
+
+def find_training_table(meta: Meta) -> StepData | None:
+    """Describe the training table of a checkpoint up to 0.9.0, if its dataset is unchanged.
+
+    Such a checkpoint has no column names, but it has the path and the SHA-256 of the manifest.
+    """
+    if not meta.origins or not meta.origins[-1].data:
+        return None
+    place, expected = next(iter(meta.origins[-1].data.items()))
+    with ignoring_all_but_outages(MpidlError, OSError):
+        stored = read_stored_manifest(place)
+        if hashlib.sha256(stored).hexdigest() == expected:
+            trained = StepData.of(parse_manifest(stored, Path(place, NAME)))
+            return trained if trained.is_table else None
+    return None
 
 
 def read_trained_spec(meta: Meta, path: Path) -> InputSpec:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from mpidl.errors import DataError
-from mpidl.inference import trained_spec
+from mpidl.migrations.recovery import inputs
 from mpidl.task.spec import FieldSpec, InputSpec, TargetSpec
 
 
@@ -33,20 +33,18 @@ def test_only_ambiguous_axes_are_looked_up(plan, grids, jobs, is_read, context, 
     def find_grids(path, manifest):
         return SimpleNamespace(fields={"u": SimpleNamespace(names=(path.name, "x"))})
 
-    monkeypatch.setattr(trained_spec, "load_manifest", load_manifest)
-    monkeypatch.setattr(trained_spec, "find_grids", find_grids)
+    monkeypatch.setattr(inputs, "load_manifest", load_manifest)
+    monkeypatch.setattr(inputs, "find_grids", find_grids)
     origins = [SimpleNamespace(data=data) for data in (["old"], ["deleted", "other", "last"])]
     spec = InputSpec("regression", (), TargetSpec(), plan=plan, grids=grids)
-    result = trained_spec.with_former_dimensions(
-        spec, SimpleNamespace(origins=origins[:jobs]), context
-    )
-    assert result.former_dimensions == {"u": ("last", "x")} if is_read else result is spec
+    result = inputs.with_dimension_names(spec, SimpleNamespace(origins=origins[:jobs]), context)
+    assert result.dimension_names == {"u": ("last", "x")} if is_read else result is spec
 
 
 @pytest.mark.parametrize(
     ("plan", "missing", "keys", "expected"),
     [
-        (None, True, ["plan"], trained_spec.OPEN),
+        (None, True, ["plan"], inputs.OPEN),
         (None, True, [], None),
         (None, False, ["plan"], None),
         ("stored", True, ["plan"], "stored"),
@@ -57,5 +55,5 @@ def test_only_an_imputing_model_of_0_3_gets_an_empty_plan(
 ):
     feature = FieldSpec("x", (1,), missing=(0.0,) * missing)
     spec = InputSpec("regression", (feature,), TargetSpec(), plan=plan)
-    monkeypatch.setattr(trained_spec, "read_input_spec", lambda *arguments: spec)
-    assert trained_spec.read_trained_spec(SimpleNamespace(inputs=keys), "a.h5").plan == expected
+    monkeypatch.setattr(inputs, "read_input_spec", lambda *arguments: spec)
+    assert inputs.read_trained_spec(SimpleNamespace(inputs=keys), "a.h5").plan == expected

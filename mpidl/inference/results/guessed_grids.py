@@ -1,8 +1,7 @@
-"""The guesses with which releases up to 0.9.0 have named the axes of outputs.
+"""Guesses the axes of the outputs about which training has stored nothing.
 
-They serve the checkpoints of these releases, the axis names of the defaults up to 0.8, and outputs
-about which training knows nothing: those of custom steps, and of targets without named axes.
-These rules are frozen: add no case.
+These are the outputs of custom steps, targets without named axes, and the outputs of checkpoints
+that lack `grids` or their `links`.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class GuessedGrids:
         self._has_labels = has_labels
 
     def link_axes(self) -> tuple[AxisLink, ...]:
-        """Return the links that a checkpoint of 0.9.0 has not stored."""
+        """Return the links of a checkpoint that has not stored them."""
         spec = self._task.spec
         targets = [field.name for field in spec.target.fields]
         return link_target_axes(self._trained, [field.name for field in spec.features], targets)
@@ -55,7 +54,7 @@ class GuessedGrids:
         return any(self.match_sizes(shape, "").names)
 
     def describe_unknown_target(self, label: FieldSpec) -> FieldGrid:
-        """Return the grid of a target that had no names, or whose model is older than 0.9.0."""
+        """Return the grid of a target that had no names, or whose model has no grids."""
         spec = self._task.spec
         pasts = [f.name for f in spec.features if (f.reference or {}).get(PAST) == label.name]
         for name in (label.name, *pasts):

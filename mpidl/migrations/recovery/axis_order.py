@@ -14,8 +14,8 @@ from mpidl.data.formats import open_source
 from mpidl.data.prepare.recall import Options, recall_options
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from mpidl.inference.trained_spec import find_ambiguous_plan
 from mpidl.log import WarningText
+from mpidl.migrations.recovery.inputs import find_ambiguous_plan
 from mpidl.task import InputSpec
 
 
@@ -61,7 +61,7 @@ def settle_axis_order(
 
 
 def _has_trained_order(source: Source, spec: InputSpec, names: Sequence[str]) -> bool:
-    trained = spec.former_dimensions or {}
+    trained = spec.dimension_names or {}
     if all(name in trained for name in names):
         return all(source.grid(name).names == trained[name] for name in names)
     # The names of a target's levels, such as "b,i=0", show which dimension held the channels.

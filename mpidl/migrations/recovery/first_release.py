@@ -1,4 +1,4 @@
-"""The sample order of mpidl 0.1.0, kept for resuming runs that were started by that release.
+"""Keeps the sample order and the `eps` of LAMB in a run that mpidl 0.1.0 has started.
 
 Switching to the current order within an epoch would repeat some samples and skip others.
 """
@@ -6,20 +6,62 @@ Switching to the current order within an epoch would repeat some samples and ski
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING
 
 import numpy as np
+from msgspec.structs import replace
 
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.schema.ranges import Indices
+from mpidl.optim import LAMB, Optimizer, RunState
+
+if TYPE_CHECKING:
+    from mpidl.train.feed.batches import Feed
+
+FIRST = 1  # the stored value of "by" in such a run
+LAMB_EPS = 1e-8
+
+
+class FirstReleaseRun:
+    """Keeps the behavior of mpidl 0.1.0 for a run that this release started.
+
+    Args:
+        window_bytes: The setting `data.window_bytes`.
+    """
+
+    def __init__(self, window_bytes: int, feed: Feed, optimizer: Optimizer) -> None:
+        self._window_bytes = window_bytes
+        self._feed = feed
+        self._optimizer = optimizer
+        self._by = 0
+
+    def state(self) -> RunState:
+        """Return a state that records that mpidl 0.1.0 started the run; empty for other runs."""
+        state = RunState()
+        if self._by:
+            state.set_numbers(by=self._by)
+        return state
+
+    def load_state(self, state: RunState) -> None:
+        """If mpidl 0.1.0 started the run, restore that release's sample order and LAMB `eps`."""
+        if int(state.take_number("by", 0)) != FIRST or self._by:
+            return
+        self._by, sampler, optimizer = FIRST, self._feed.sampler, self._optimizer
+        # 0.1.0 had no weighted sampling
+        if type(sampler) is LaneSampler and sampler.strata is None and sampler.order == "lanes":
+            sample_bytes = self._feed.loader.reader.manifest.sample_bytes
+            self._feed.draw_as(PhiloxSampler.like(sampler, sample_bytes, self._window_bytes))
+        if isinstance(optimizer, LAMB) and optimizer.options.eps == LAMB.Options().eps:
+            optimizer.options = replace(optimizer.options, eps=LAMB_EPS)
 
 
 @dataclass(frozen=True)
-class FormerSampler(LaneSampler):
+class PhiloxSampler(LaneSampler):
     """The `LaneSampler` of mpidl 0.1.0, which shuffles with NumPy random generators."""
 
     @classmethod
-    def like(cls, sampler: LaneSampler, sample_bytes: int, window_bytes: int) -> FormerSampler:
-        """Return the legacy sampler for the same data and ranks as `sampler`.
+    def like(cls, sampler: LaneSampler, sample_bytes: int, window_bytes: int) -> PhiloxSampler:
+        """Return this sampler for the same data and ranks as `sampler`.
 
         Args:
             sampler: A sampler that draws each sample once per epoch.
@@ -41,7 +83,7 @@ class _Drawn:
 
     is_whole = True  # nothing is mixed, and what a window reads follows from its samples
 
-    def __init__(self, order: FormerSampler, epoch: int, lanes: Indices) -> None:
+    def __init__(self, order: PhiloxSampler, epoch: int, lanes: Indices) -> None:
         self._lanes = [_shuffle(order, epoch, lane) for lane in lanes.tolist()]
 
     def owned(self) -> Indices:
@@ -53,7 +95,7 @@ class _Drawn:
         return samples, np.r_[0, np.cumsum([len(part) for part in parts])], np.arange(len(samples))
 
 
-def _shuffle(order: FormerSampler, epoch: int, lane: int) -> Indices:
+def _shuffle(order: PhiloxSampler, epoch: int, lane: int) -> Indices:
     """Return the samples that position `lane` of the global batch draws in an epoch, in order."""
     start, stop = order.lane(lane)
     length, window = stop - start, order.window

@@ -1,7 +1,6 @@
-"""Guesses whether a field indexes stations or nodes, under the defaults up to 0.9.
+"""Guesses whether a field refers to stations or nodes by position, so that they must not move.
 
-`data.aligned_axes` replaces this guess. `shard` and `index`, which have no `defaults`, keep it. It
-is frozen: add no case.
+`data.aligned_axes` overrides this guess for the axes that it lists.
 """
 
 from __future__ import annotations
