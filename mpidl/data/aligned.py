@@ -51,6 +51,9 @@ def align_reader(
         there: The owner of the expected grids, for messages.
         option: What the user sets to keep the stored positions.
         moves_channels: If false, the channel axis stays in its place.
+
+    Raises:
+        DataError: The dataset has another order, and cannot be aligned. Only rank 0 may see that.
     """
     if expected is None:
         return reader
@@ -66,6 +69,8 @@ def align_reader(
         expected = expected.with_fields({n: _with_channels_of(*grids) for n, *grids in pairs})
     alignments, findings = _compare_dataset(manifest, actual, expected)
     where = str(reader.folder) if reader.copy is None else reader.place
+    if not expected.by_position:
+        findings.check_order(where, there, option)
     if is_root:
         for text in findings.warnings(where, there, option):
             logger.warning(text)
@@ -92,7 +97,7 @@ def _compare_dataset(
     manifest: Manifest, actual: StoredGrids, expected: StoredGrids, blocked: Sequence[str] = ()
 ) -> tuple[Alignments, GridComparison]:
     findings = GridComparison(different=compare_steps(actual, expected))
-    # A dataset of an earlier release keeps its samples.
+    # A dataset whose manifest has no grids keeps its samples.
     aligns = bool(manifest.grids) and not any(
         manifest.fields[n].ragged for n in actual.fields if n in manifest.fields
     )

@@ -1,7 +1,7 @@
 """The name and form of the file that holds the SHA-256 of a dataset's manifest.
 
-Programs of releases up to 0.12.0 do not know this file. They omit it when they copy a dataset, and
-leave it behind when they delete or extend one. Folders and signatures must tolerate both.
+A stored dataset may lack this file, and a folder may still hold the file of a dataset that has been
+deleted or extended. Folders and signatures must tolerate both.
 """
 
 from __future__ import annotations

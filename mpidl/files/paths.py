@@ -17,8 +17,8 @@ _SHORT_FORMS = ["name"], ["run"]  # keys that a string in place of their section
 def expand_path(path: str, setting: str) -> str:
     """Expand a leading `~`, `$NAME` and `${NAME}`. `$$` is a literal dollar sign.
 
-    A path that exists literally is returned unchanged: releases up to 0.3.0 created directories
-    such as `$SCRATCH/run`, and the runs in them must still resume.
+    A path that exists literally is returned unchanged, so that a stored run in a directory that is
+    called `$SCRATCH/run` resumes.
 
     Args:
         setting: The name of the setting, for error messages.

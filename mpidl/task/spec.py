@@ -61,7 +61,7 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         dtype: How a model with several inputs receives the field: "float" means normalized, and
             "int64" or "bool" means as stored. Before the model is built, it is the dtype to try
             first, and may also be "mask" for integers that are 0 or 1. It is empty if the model has
-            one input or is from mpidl 0.3.0, which normalized all fields.
+            one input, or its checkpoint has statistics for all fields.
         axes: The names of the stored axes, if the task rearranges them. Spatial axes then come
             first, and the others are merged into the channels.
         axis_names: For a target, the names of its stored axes. Only metrics and pictures use them.
@@ -71,7 +71,7 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         repeated_over: The grid of the other inputs, if this one's values are constant channels.
         log: The scale of `data.log`, to which `mean` and `std` then refer.
         linear_scales: With `log`, the mean and the standard deviation in the data's units.
-        imputed_as: The dtype in which training has imputed `missing`. Up to 0.12.0 it is not known.
+        imputed_as: The dtype in which training has imputed `missing`. Unset if it is unknown.
     """
 
     name: str

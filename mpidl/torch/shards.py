@@ -239,7 +239,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         if self._loader is None or self._loader.sampler != sampler or self._process != os.getpid():
             if self._may_grow and sampler.window:
                 self._check_memory(sampler)
-            self._loader = Loader(self._reader, sampler, context=self._context)
+            self._loader = Loader(self._reader, sampler, comm=self._context)
             self._process = os.getpid()  # threads do not survive a fork
         return self._loader
 

@@ -96,8 +96,8 @@ class CustomDataset:
         progress: A one-element list or buffer with the index of the sample that was read last. A
             worker process shares it with its rank, for crash reports.
         recipes: Picklable functions that construct "samples" and "collate" in a spawned worker.
-        legacy_seeds: Read as mpidl 0.4.0 did: all splits share their seeds, only the global
-            generators are seeded, and the dataset is not told the epoch.
+        legacy_seeds: A stored fact of some resumed runs: all splits share their seeds, only the
+            global generators are seeded, and the dataset is not told the epoch.
 
     Raises:
         DataError: `samples` is not a map-style dataset.

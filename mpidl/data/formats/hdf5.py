@@ -439,7 +439,7 @@ def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> b
 
 
 def _as_trained(file: ExaminedFile, training: TrainingData) -> ExaminedFile:
-    """Return the file without the attributes that an older release ignored during training."""
+    """Return the file without the attributes that training data without a plan have ignored."""
     if not training.unplanned:
         return file
     variables = {}

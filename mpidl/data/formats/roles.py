@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -11,7 +11,6 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, Role, SeriesPlan
-from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.labels import (
@@ -123,7 +122,7 @@ def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
     source = without_fields(
         source, {n for n, array in roles.plan.arrays.items() if array.kind == "drop"}
     )
-    source = _with_named(source, roles.labels, roles.features, where)
+    source = _with_named(source, roles, where)
     assigned: dict[str, Role] = dict.fromkeys(user_roles(roles.plan, "feature"), "feature")
     assigned |= dict.fromkeys(user_roles(roles.plan, "other"), "other")
     ids = (name for name, array in roles.plan.arrays.items() if array.kind == "id")
@@ -160,35 +159,27 @@ def _with_missing_values(source: Source, specified: ReadingPlan) -> Source:
     return replace(source, plan=plan)
 
 
-def _with_named(
-    source: Source, labels: Sequence[str], features: Sequence[str], where: str
-) -> Source:
-    """Give the fields that the user has named as features or labels those roles."""
+def _with_named(source: Source, roles: Roles, where: str) -> Source:
+    """Give the named fields their roles. If features are named, no other field is a feature."""
     has_label = source.label is not None  # the importer has handled the first label
-    named: dict[str, Role] = dict.fromkeys(features, "feature")
-    named |= dict.fromkeys(labels[1:] if has_label else labels, "label")
+    named: dict[str, Role] = dict.fromkeys(roles.features, "feature")
+    named |= dict.fromkeys(roles.labels[1:] if has_label else roles.labels, "label")
     if not named:
         return source
     named = {_require_field(name, source.fields, role, where): role for name, role in named.items()}
-    if features:
-        known = {name for name, entry in source.metadata.items() if "role" in entry}
-        named |= {
-            name: "other"
-            for name, entry in source.fields.items()
-            if entry.role == "feature" and name not in {*named, *known}
-        }
+    # The labels come first: a field such as "y" turns into a feature once another is the label.
     source = source.with_metadata({name: {"role": role} for name, role in named.items()})
-    # A field such as "y" has only now lost the role of the label. Released programs may use it.
-    unnamed = [name for name in source.fields if features and name not in named]
-    notes = [
-        WarningText(
-            f"{name!r} is an input too, although --feature does not name it\n  what to do: omit it "
-            f"with {write_option('--read', name, 'drop')}, or name it with --feature"
-        )
-        for name in unnamed
-        if name.lower() in LABEL_NAMES and source.fields[name].role == "feature"
+    if not roles.features:
+        return source
+    # A stored dataset or model may have such an input although its --feature does not name it.
+    trained = {*roles.known, *(roles.plan.files.shapes if roles.plan.files else ())}
+    unnamed = [
+        name
+        for name, field in source.fields.items()
+        if field.role == "feature" and "role" not in source.metadata.get(name, {})
+        if not (name.lower() in LABEL_NAMES and name in trained)
     ]
-    return replace(source, notes=(*source.notes, *notes))
+    return source.with_metadata({name: {"role": "other"} for name in unnamed})
 
 
 def _require_field(name: str, fields: Collection[str], role: Role, where: str) -> str:

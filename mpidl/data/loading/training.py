@@ -207,7 +207,7 @@ def open_training(
     readers = [
         Reader(
             folder,
-            context=context,
+            comm=context,
             driver=driver,
             verify=verify,
             verification=verification,
@@ -431,10 +431,10 @@ def build_sampler(
 
 
 def complete_labels(reader: Reader, names: list[str], context: Context) -> None:
-    """Compute the statistics of the continuous labels `names`, for a dataset of 0.1.0. Collective.
+    """Compute the statistics of the continuous labels `names`, which a dataset lacks. Collective.
 
-    That release did not store them, but regression needs them to normalize its targets. Rank 0
-    computes the statistics, so that they do not depend on the number of ranks.
+    Regression needs them to normalize its targets. Rank 0 computes the statistics, so that they do
+    not depend on the number of ranks.
     """
     computed = context.on_root(
         lambda: _label_statistics(reader, names),

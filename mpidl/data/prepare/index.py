@@ -354,7 +354,7 @@ class _Scan:
     ) -> dict[str, MissingValues]:
         """Add `rows` evenly spaced samples of some fields to their statistics. Collective."""
         local = {name: MissingValues() for name in names}
-        reader = SurveyReader(self.folder, context=self.context, driver="posix", fields=names)
+        reader = SurveyReader(self.folder, comm=self.context, driver="posix", fields=names)
         with self.context.fail_together("reading the samples"), reader:
             memory: Arrays | None = None
             step = max(1, READ_BYTES // sum(field.sample_bytes for field in reader.fields.values()))

@@ -249,7 +249,7 @@ class _Planner:
             return source
         grids = find_grids(find_earlier(like), self._earlier).fields
         steps = self.as_steps(source)
-        aligns = bool(self._earlier.grids)  # a dataset of an earlier release gives only warnings
+        aligns = bool(self._earlier.grids)  # a dataset without grids gives only warnings
         picks = self._choice.plan.picks
         scalars = (field for field in self._earlier.fields.values() if not field.shape)
         classes = next((field.classes for field in scalars if field.role == "label"), None)

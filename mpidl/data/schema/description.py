@@ -259,7 +259,7 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
             step.
         calendar: The CF calendar, if the times are seconds since 1970.
         dimensions: The name and length of each axis of a field; "" is an unnamed axis.
-        coordinates: By dimension. Since 0.9.0 the manifest stores these; see `with_grids`.
+        coordinates: By dimension, if the manifest has no `grids`; see `with_grids`.
         initial_times: The time of the last step of each window, if the windows have labels.
         forecast_times: The time for which each forecast is valid, if some differ from `times`.
         grouped_by: The id or place whose groups the split has kept together, as in `--group`.
@@ -317,7 +317,7 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(self, dimensions=dimensions, coordinates=coordinates)
 
     def to_grids(self, windows: Collection[str]) -> dict[str, FieldGrid]:
-        """Return `dimensions` as grids, which is all that datasets up to 0.8.0 have.
+        """Return `dimensions` as grids, for a dataset whose manifest has no `grids`.
 
         Args:
             windows: The fields whose first axis has the steps of a sliding window.

@@ -43,7 +43,7 @@ CONVERT = (
 
 UNPACK = (
     "read both in the same way: packed values are unpacked, except with 'mpidl index --no-unpack' "
-    "and in indexes of mpidl 0.5.0 and earlier"
+    "and in indexes whose manifest has no 'packing'"
 )
 REMEDIES = {
     **dict.fromkeys(UNPACKED, UNPACK),
@@ -280,7 +280,6 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     missing: tuple[float, ...] = ()
     fill: Fill | None = None
     present: Annotated[float, Meta(gt=0, le=1)] = 1.0
-    # UNSET is not written, so that earlier releases can read datasets without these features.
     ragged: RaggedAxes | UnsetType = UNSET
     encoded: Encoded | UnsetType = UNSET
     axis_names: AxisNames | UnsetType = UNSET

@@ -19,12 +19,13 @@ def list_fixed_axes(
     """Return the names or the meanings of the axes of stations or nodes that keep their order.
 
     Args:
-        declared: The value of `data.aligned_axes`.
+        declared: The value of `data.aligned_axes`; these axes move even if a field may index them.
         classes: See `guess_fixed_axes`.
     """
-    if declared is None:
-        return guess_fixed_axes(fields, grids, classes)
-    names = {a.name for grid in grids.values() for a in grid.axes if a.meaning in INDEXED_AXES}
+    meanings = guess_fixed_axes(fields, grids, classes)
+    if not declared:
+        return meanings
+    names = {axis.name for grid in grids.values() for axis in grid.axes if axis.meaning in meanings}
     return tuple(sorted(names.difference(declared)))
 
 

@@ -225,8 +225,10 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         layouts: By field, its axes, and the index in `coordinates` and the axes of each coordinate.
         step: The usual time between the steps of a window; 0 if it is unknown.
         is_dated: Whether `step` is in seconds.
-        links: For a model, the input axes that its targets follow. None before 0.10.0.
+        links: For a model, the input axes that its targets follow. None if they are not stored.
         aligned_axes: For a model, its value of `data.aligned_axes`.
+        by_position: For a model, its value of `data.by_position`. New data may then have another
+            order that cannot be aligned.
     """
 
     coordinates: tuple[GridCoordinate, ...] = ()
@@ -235,6 +237,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     is_dated: bool = False
     links: tuple[AxisLink, ...] | None = None
     aligned_axes: tuple[str, ...] | None = None
+    by_position: bool = False
 
     def __post_init__(self) -> None:
         for link in self.links or ():
@@ -261,7 +264,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return grids
 
     def with_fields(self, fields: Mapping[str, FieldGrid]) -> StoredGrids:
-        """Return these grids with the same time step and `aligned_axes`, but without `links`."""
+        """Return these grids with the same time step and settings, but without `links`."""
         distinct: list[GridCoordinate] = []
         layouts = {}
         for field, grid in fields.items():
@@ -274,9 +277,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
                     distinct.append(shared)
                 stored[name] = distinct.index(shared), coordinate.axes
             layouts[field] = grid.axes, stored
-        return StoredGrids(
-            tuple(distinct), layouts, self.step, self.is_dated, aligned_axes=self.aligned_axes
-        )
+        return replace(self, coordinates=tuple(distinct), layouts=layouts, links=None)
 
     def excerpt(self, names: Iterable[str], max_values: int = MAX_COORDINATE) -> StoredGrids:
         """Return the grids of some fields, without larger coordinates and without `file_order`."""

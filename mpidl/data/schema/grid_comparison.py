@@ -7,7 +7,7 @@ alignment that takes the positions (1, 0). The levels (50, 100) are a difference
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, combinations
 from typing import Any
@@ -27,9 +27,11 @@ from mpidl.data.schema.grid import (
 )
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence
+from mpidl.errors import DataError
 from mpidl.log import WarningText
 
 BY_POSITION = "--by-position"
+ALIGNED_AXES = "data.aligned_axes"
 TRAINING_DATA = "the training data"
 ROUNDING = 2 * float(np.finfo(np.float32).eps)  # relative to the largest value of a coordinate
 FAR_FROM_ZERO = 0.01  # the range of such values, relative to their size
@@ -92,6 +94,12 @@ def _match_ranks(actual: list[Values], expected: list[Values]) -> Indices:
     order = np.empty(len(actual[0]), np.int64)
     order[np.lexsort(expected)] = np.lexsort(actual)
     return order
+
+
+def is_counter(coordinate: GridCoordinate | None) -> bool:
+    """Return whether a coordinate only numbers its positions, and so does not identify an axis."""
+    values = coordinate.values.values if coordinate else np.empty(0)
+    return any(np.array_equal(values, first + np.arange(len(values))) for first in (0, 1))
 
 
 def is_reordered(order: Indices) -> bool:
@@ -165,6 +173,25 @@ class GridComparison:
         self.different = other.different | self.different
         self.permuted |= other.permuted
 
+    def check_order(self, here: str, there: str, option: str = BY_POSITION) -> None:
+        """Raise DataError if the positions or dimensions stay in another order than the expected.
+
+        Args:
+            option: What the user sets to keep the stored positions.
+        """
+        names = {*self.permuted, DIMENSIONS}
+        if sides := {name: texts for name, texts in self.different.items() if name in names}:
+            raise DataError(
+                f"cannot align the order of {describe_sides(sides, here, there)}",
+                file=here,
+                where=here,
+                setting=ALIGNED_AXES,
+                remedy=f"give the data the order of {there}, or use {option} if the order does not "
+                "matter. An axis is aligned only if all fields have its coordinate, and if no "
+                "integer field or class may refer to its positions; if none does, train with the "
+                f"axis in {ALIGNED_AXES}",
+            )
+
     def warnings(self, here: str, there: str, option: str = BY_POSITION) -> list[str]:
         """Return a warning on what is aligned, and one on what differs."""
         texts = []
@@ -177,8 +204,8 @@ class GridComparison:
             if names := ", ".join(name for name in self.different if name in self.permuted):
                 text += (
                     f"; only the order of {names} differs: unless it is intended, sort the data. "
-                    "An axis is aligned only if all fields have its coordinate; for stations or "
-                    "nodes, see data.aligned_axes"
+                    "An axis is aligned only if all fields have its coordinate, and if no integer "
+                    "field or class may refer to its positions"
                 )
             texts.append(text)
         return [WarningText(text) for text in texts]
@@ -290,19 +317,25 @@ def _compare_coordinates(
         along = [name for name in names if axis in actual.coordinates[name].axes]
         return [actual.names[axis]] if actual.names[axis] in along else along
 
-    positions = {}
-    for axis in free:
-        deciding = list_deciding(axis)
-        fits = actual.shape[axis] == expected.shape[axis] <= MAX_COORDINATE
-        if fits and not all(is_equal(n, {}) for n in deciding):
-            ours = [_summarize(actual.array(n), axis, n in cyclic) for n in deciding]
-            theirs = [_summarize(expected.array(names[n]), axis, n in cyclic) for n in deciding]
-            positions[axis] = _match_ranks([*chain(*ours)], [*chain(*theirs)])
-    positions = {
-        axis: order
-        for axis, order in positions.items()
-        if is_reordered(order) and all(is_equal(n, positions) for n in list_deciding(axis))
-    }
+    def find_positions(axes: Iterable[int]) -> dict[int, Indices]:
+        positions = {}
+        for axis in axes:
+            deciding = list_deciding(axis)
+            fits = actual.shape[axis] == expected.shape[axis] <= MAX_COORDINATE
+            if fits and not all(is_equal(n, {}) for n in deciding):
+                ours = [_summarize(actual.array(n), axis, n in cyclic) for n in deciding]
+                theirs = [_summarize(expected.array(names[n]), axis, n in cyclic) for n in deciding]
+                positions[axis] = _match_ranks([*chain(*ours)], [*chain(*theirs)])
+        return {
+            axis: order
+            for axis, order in positions.items()
+            if is_reordered(order) and all(is_equal(n, positions) for n in list_deciding(axis))
+        }
+
+    positions = find_positions(free)
+    possible = (
+        positions if len(free) == len(actual.axes) else find_positions(range(len(actual.axes)))
+    )
     for axis in positions:
         name = list_deciding(axis)[0]
         sides = _show_sides(actual.array(name), expected.array(names[name]))
@@ -312,15 +345,20 @@ def _compare_coordinates(
             result.equal.add(other)
             continue
         result.different[repr(name)] = _show_sides(actual.array(name), expected.array(other))
-        if _is_permutation(actual.coordinates[name], expected.coordinates[other]):
+        if is_equal(name, possible) or _is_permutation(actual, name, expected.coordinates[other]):
             result.permuted.add(repr(name))
     return positions
 
 
-def _is_permutation(actual: GridCoordinate, expected: GridCoordinate) -> bool:
-    if len(actual.axes) != 1:
+def _is_permutation(grid: FieldGrid, name: str, expected: GridCoordinate) -> bool:
+    """Return whether a vector that identifies the positions of its axis has another order."""
+    coordinate = grid.coordinates[name]
+    if len(coordinate.axes) != 1:
         return False
-    order = find_order(actual.values.values, expected.values.values)
+    own = grid.along(coordinate.axes[0])
+    if own and own is not coordinate and not is_counter(own):
+        return False  # it only describes the positions that `own` identifies
+    order = find_order(coordinate.values.values, expected.values.values)
     return order is not None and is_reordered(order)
 
 
@@ -379,6 +417,8 @@ class JoinedGrid(msgspec.Struct):
         varying: The coordinates that the aligned arrays do not have in common.
         findings: By axis, the first place at which it is aligned; under "", the first difference.
         fixed: The meanings of the axes whose positions stay.
+        unaligned: By the name of a coordinate, the first place that keeps it in another order
+            than `first`, and the differences there.
     """
 
     first: FieldGrid
@@ -390,6 +430,7 @@ class JoinedGrid(msgspec.Struct):
     others: dict[str, dict[str, GridCoordinate | None]] = {}
     varying: set[str] = set()
     findings: dict[str, tuple[str, GridComparison]] = {}
+    unaligned: dict[str, tuple[str, GridComparison]] = {}
 
     def add(self, grid: FieldGrid, file: int, group: str, where: str) -> GridComparison:
         """Compare a further array with the first."""
@@ -416,12 +457,16 @@ class JoinedGrid(msgspec.Struct):
         if result.different and not (is_ragged or self.by_position):
             difference = GridComparison(different=result.different, permuted=result.permuted)
             self.findings.setdefault("", (where, difference))
+            for name in first.coordinates:
+                if repr(name) in result.permuted:
+                    self.unaligned.setdefault(name, (where, difference))
         return result
 
     def merge(self, later: JoinedGrid) -> None:
         """Add the arrays that another rank has compared."""
         self.alignments |= later.alignments
         self.varying |= later.varying
+        self.unaligned = later.unaligned | self.unaligned
         self.findings |= {k: v for k, v in later.findings.items() if k not in self.findings}
         for name, coordinates in later.others.items():
             self.others.setdefault(name, {}).update(coordinates)

@@ -1,8 +1,8 @@
 """Keeps the SHA-256 of a manifest in a file beside it, which `sha256sum -c` can read.
 
-A key in the manifest would make earlier releases reject it. Those releases append samples without
-updating this file, so it names the number of samples for which it holds. A flipped bit cannot pass
-for an append, because that number must agree with the shards.
+A stored dataset may have grown without an update of this file, so the file names the number of
+samples for which it holds. A flipped bit cannot pass for an append, because that number must agree
+with the shards.
 """
 
 from __future__ import annotations

@@ -67,17 +67,17 @@ class ImageReader:
 
     Args:
         known: The `reference` of a trained model's images; supplies defaults for `options`.
-        legacy: Prefer Pillow for all TIFF files, as releases before 0.4.0 did.
+        prefers_pillow: Use Pillow for all TIFF files, as for a `reference` without the key "tiff".
     """
 
     def __init__(
-        self, options: ImageOptions, known: Reference | None = None, *, legacy: bool = False
+        self, options: ImageOptions, known: Reference | None = None, *, prefers_pillow: bool = False
     ) -> None:
         known = known or {}
         self._size = _parse_size(options.size or str(known.get("image_size", "")))
         self._colors = options.colors or known.get("colors")
         self._converts = bool(options.colors) or known.get("tiff") == "converted"
-        self._legacy = legacy or ("colors" in known and "tiff" not in known)
+        self._prefers_pillow = prefers_pillow or ("colors" in known and "tiff" not in known)
         self._first: NDArray[Any] | None = None
         self._has_bands = False  # whether the first image is a TIFF file with several channels
         self._notes: dict[str, str] = {}  # note -> the first file that it applies to
@@ -86,7 +86,7 @@ class ImageReader:
     @classmethod
     def for_roles(cls, options: ImageOptions, roles: Roles, name: str = "image") -> ImageReader:
         """Return a reader for the field `name` that matches a trained model, if any."""
-        return cls(options, roles.known.get(name), legacy=roles.training.unplanned)
+        return cls(options, roles.known.get(name), prefers_pillow=roles.training.unplanned)
 
     @cached_property
     def _pillow(self) -> Any:
@@ -106,7 +106,7 @@ class ImageReader:
             "dtype": self._first.dtype,
             "image_size": self._size and "{}x{}".format(*self._size),
             # "converted" allows dropping bands, because the user chose the colors.
-            "tiff": not self._legacy and ("converted" if self._converts else "exact"),
+            "tiff": not self._prefers_pillow and ("converted" if self._converts else "exact"),
         }
         return {name: str(value) for name, value in settings.items() if value}
 
@@ -169,7 +169,9 @@ class ImageReader:
             return False
         try:
             with warnings.catch_warnings(action="ignore"), self._pillow.open(file or path) as image:
-                return bool(image.is_animated if self._legacy else not tiff.is_plain_tiff(image))
+                return bool(
+                    image.is_animated if self._prefers_pillow else not tiff.is_plain_tiff(image)
+                )
         except Exception:  # tifffile reads the file, or reports the damage
             return True
 

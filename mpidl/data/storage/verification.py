@@ -24,7 +24,7 @@ ENTRY_BYTES = 16  # of each shard in a progress file
 class ChecksumPolicy(NamedTuple):
     """How a training run verifies the checksums of large datasets.
 
-    Only `min_bytes` applies to datasets with block checksums, which mpidl writes from 0.6.0 on.
+    Only `min_bytes` applies to datasets with block checksums.
 
     Attributes:
         min_bytes: Datasets up to this size are verified completely whenever they are opened.

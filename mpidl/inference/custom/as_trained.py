@@ -127,7 +127,7 @@ def _match_arrays(source: Source, trained: StepData, where: str) -> Source:
 def compare_units(
     fields: Mapping[str, FieldMeaning], trained: Mapping[str, FieldMeaning], where: str
 ) -> tuple[str, ...]:
-    """Return a warning for other units, where earlier releases have accepted them."""
+    """Return a warning for the fields that have other units than in training."""
     units, known = ({name: f.units or "" for name, f in each.items()} for each in (fields, trained))
     return describe_other_units(units, known, where, TRAINING_DATA, "the field")
 

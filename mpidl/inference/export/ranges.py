@@ -97,7 +97,7 @@ def read_training_range(predictor: Predictor) -> TrainingRange:
 
 
 def _is_confidential(predictor: Predictor, stored: ColumnRanges | None) -> bool:
-    """Return whether the run or its data are encrypted. Runs of 0.13.0 do not record the latter."""
+    """Return whether the run or its data are encrypted. `stored` may not record the latter."""
     files = [predictor.path, predictor.path.absolute().parent.parent / RANGES.name]
     files += [Path(folder) / NAME for folder in predictor.config.data.folders]
     return (stored is not None and stored.is_confidential) or any(map(is_sealed, files))

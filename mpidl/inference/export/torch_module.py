@@ -113,7 +113,7 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
         logger.warning(f"the ONNX model has a constant for the input values that {line} reads")
     if findings.changed:
         logger.warning(f"the ONNX model does not update {list_causes(findings.changed)}")
-    # Models of 0.3.0 truncate normalized values.
+    # A model whose integer inputs are stored with a normalization truncates the normalized values.
     pairs = zip(x.fields or [x.name], _input_dtypes(layer), strict=True)
     inputs = [graph.cast(name, dtype) if x.fields else name for name, dtype in pairs]
     return Value(graph.include(program, inputs), layer.output_shape(x.shape))

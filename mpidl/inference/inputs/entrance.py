@@ -117,7 +117,7 @@ def open_new(
         function: Whether files pass through the function of --open, or the function to use.
         as_table: Whether a custom step gets exactly its trained columns or images, instead of any
             arrays. By default, it gets them if the input has that kind.
-        aligns: If false, only warn of coordinates in another order.
+        aligns: If false, reject coordinates in another order instead of aligning them.
 
     Raises:
         DataError: The input cannot be read, or does not match the model.

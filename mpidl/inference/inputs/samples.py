@@ -511,7 +511,7 @@ def open_samples(
         paths: A folder with a manifest, or raw files.
         scored: The targets are needed too, for metrics.
         options: Options of `open_source`, for raw files.
-        aligns: If false, only warn of raw files whose coordinates have another order.
+        aligns: If false, reject raw files whose coordinates have another order.
 
     Raises:
         DataError: The samples do not match the model, or cannot be read.

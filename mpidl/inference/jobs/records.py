@@ -83,7 +83,7 @@ class RecordWork(ChunkWork):
         self._names = mapping.names
         self._repeats = repeats
         self._keys = {KEY if key == SAMPLE else key: key for key in files.keys}  # by column
-        self._is_former = False  # whether mpidl 0.5.0 has begun the job
+        self._is_former = False  # whether it continues a job without `chunk_bounds`
         self._kept: dict[range, list[RecordInput]] = {}
         self._kept_bytes = 0
 
@@ -355,7 +355,7 @@ class RecordPrediction(RecordWork):
             return
         known = self.predictor.class_names
         if self._is_former and self._matched:
-            logger.warning("mpidl 0.5.0 began this job, so classes match by position (--restart)")
+            logger.warning("this job was begun with classes that match by position (--restart)")
         elif self._file_classes:
             lines = (describe_classes(n, known, show_content) for n in self._file_classes.values())
             yield from dict.fromkeys(lines)

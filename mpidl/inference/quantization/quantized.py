@@ -213,7 +213,7 @@ def _check(saved: ckpt.StoredWeights, model: Model) -> None:
         wanted["state"] = parameters.state.size, parameters.state.dtype
     for name, (size, dtype) in wanted.items():
         stored = saved.datasets.get(name)
-        # Releases up to 0.3.0 stored float64 modules in float32.
+        # A file may hold a float64 module in float32.
         dtypes = (np.float32, dtype) if dtype == np.float64 else (dtype,)
         if stored is None or stored.size != size or np.dtype(stored.dtype) not in dtypes:
             raise _mismatch_error(saved)

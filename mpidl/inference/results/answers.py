@@ -1,7 +1,6 @@
 """Keeps the results of single samples whose chunk is unfinished, for work that is slow.
 
-They are stored as the notes of journal entries, by sample, in files of their own. Earlier releases
-ignore these files, and compute the whole chunk again.
+They are stored as the notes of journal entries, by sample, in files of their own.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from mpidl.files.decoding import decode_msgpack
 from mpidl.migrations.opening import refuse
 from mpidl.pretrained.preview import TokenCounts
 
-JOURNAL_VERSION = 1  # also of the journals of mpidl 0.5.0, which have no header
+JOURNAL_VERSION = 1  # also of a journal without a header
 _FRAME = struct.Struct("<QI")  # size and CRC-32 of an entry
 _PREFIX = "journal-"
 _BLOCK = 1 << 22  # bytes per read
@@ -93,7 +93,7 @@ class JournalEntry(msgspec.Struct, array_like=True):
 
 
 class _JournalHeader(JournalEntry, array_like=True):
-    """The first entry of a journal of any version. mpidl 0.5.0 reads it as an empty entry."""
+    """The first entry of a journal of any version."""
 
     version: int = JOURNAL_VERSION
     release: str = ""

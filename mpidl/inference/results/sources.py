@@ -178,7 +178,7 @@ class SourceColumns:
             _hide_invalid_time_units(file[name])
         present = [name for name in outputs if name in file]
         grids = {name: self.grids.describe(name, file[name].shape[1:]) for name in present}
-        # Up to 0.8.0 the sizes decided, and xarray must still open the files that it could open.
+        # xarray needs dimensions also for an unnamed output that has the sizes of a field.
         is_gridded = (
             any(g.names) or self.grids.guessed.has_sizes_of_field(g.shape) for g in grids.values()
         )
@@ -200,7 +200,7 @@ class SourceColumns:
             initial = origins.times.take(samples * frames + self.history - 1)
         elif origins.initial_times:
             initial = origins.initial_times.take(samples)
-        elif self.ahead and self.interval:  # a dataset of 0.8.0 or earlier
+        elif self.ahead and self.interval:  # the origins lack `initial_times`
             initial = self._advance(valid, -self.ahead)
         else:
             return []
@@ -431,7 +431,7 @@ class _CoordinateWriter:
         if coordinate is not None and coordinate.values.length == axis.size:
             name = self._choose(names, coordinate.values)
             if name not in self._file:
-                # Since 0.8.0, xarray reads selected strings as bytes.
+                # xarray reads the strings of a selected axis as bytes.
                 self._write(
                     name, coordinate, [axis.size], as_bytes=bool(axis.picked_as)
                 ).make_scale(name)

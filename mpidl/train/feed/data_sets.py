@@ -175,7 +175,7 @@ class DataSets:
         """Return the loader of the training data, after its fields have been selected."""
         reader = self._custom.get(SOURCE, self.train)
         if SOURCE not in self._custom and "train" not in self._custom:
-            return Loader(reader, sampler, context=ranks)
+            return Loader(reader, sampler, comm=ranks)
         from mpidl.data.custom.reader import CustomReader
         from mpidl.data.loading.custom import CustomLoader
 
@@ -211,7 +211,7 @@ class DataSets:
         at_once = self._verification and self._verification._replace(on_first_read=False)
         reader = Reader(
             folder,
-            context=context,
+            comm=context,
             driver="posix",
             verify=data.verify,
             verification=at_once,

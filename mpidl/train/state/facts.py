@@ -47,8 +47,14 @@ def record_data_facts(parts: Parts, context: Context) -> InputSpec:
         features = [field.name for field in spec.features]
         targets = [field.name for field in spec.target.fields]
         links = link_target_axes(spec.grids.fields, features, targets)
-        declared = parts.plan.config.data.aligned_axes
-        spec = replace(spec, grids=replace(spec.grids, links=links, aligned_axes=declared))
+        data = parts.plan.config.data
+        grids = replace(
+            spec.grids,
+            links=links,
+            aligned_axes=data.aligned_axes,
+            by_position=bool(data.by_position),
+        )
+        spec = replace(spec, grids=grids)
     fields = parts.data.train.manifest.fields.values()
     ahead = max((int((field.reference or {}).get("ahead", 0)) for field in fields), default=0)
     if ahead and parts.private is None:  # nothing may be reported about private samples

@@ -52,8 +52,8 @@ def compare(folder: Path, size: int, batch: int, window: int) -> str:
     with ExitStack() as stack:
         loaders = []
         for driver in DRIVERS:
-            reader = stack.enter_context(Reader(folder, context=context, driver=driver))
-            loaders.append(stack.enter_context(closing(Loader(reader, sampler, context=context))))
+            reader = stack.enter_context(Reader(folder, comm=context, driver=driver))
+            loaders.append(stack.enter_context(closing(Loader(reader, sampler, comm=context))))
         times = [[time_epoch(loader, epoch) for loader in loaders] for epoch in range(1 + ROUNDS)]
     medians = np.median(times[1:], axis=0)
     cells = (

@@ -172,7 +172,7 @@ def baseline(name: str, config: Config) -> str:
 
     parts = []
     for folder in (config.data.folders[0], *config.data.held_out.values()):
-        reader = Reader(folder, context=init(), driver="posix")
+        reader = Reader(folder, comm=init(), driver="posix")
         arrays = reader.read([(0, len(reader))])
         x = next(array for key, array in arrays.items() if key != "target")
         parts.append((x.reshape(len(x), -1).astype(float), arrays["target"].reshape(-1)))

@@ -38,7 +38,7 @@ def test_module(terminal, data, net, loss, config, commands):
     terminal.run_pooled(commands)
     terminal.prepare("export runs/houses houses.onnx")
     assert (folder / "runs/houses/code/net.py").read_bytes() == (folder / "net.py").read_bytes()
-    rows = Reader(folder / "data/houses/test", context=init()).read([(0, 400)])
+    rows = Reader(folder / "data/houses/test", comm=init()).read([(0, 400)])
     predicted = pd.read_csv(folder / "prices.csv")["value"]
     session = pytest.importorskip("onnxruntime").InferenceSession(folder / "houses.onnx")
     exported = session.run(["value"], {name: rows[name] for name in ("image", "features")})[0]

@@ -43,7 +43,7 @@ def test_batches_are_those_of_one_rank(context: Any, tmp_path: Path, order: str)
         np.savez(folder / "a.npz", x=np.zeros((len(labels), 2), np.float32), label=labels)
     context.barrier()
     assert main(["shard", str(folder / "a.npz"), "--out", str(folder / "set"), "--shards=2"]) == 0
-    with Reader(folder / "set", context=context) as reader:
+    with Reader(folder / "set", comm=context) as reader:
         alone = sort_by_class((reader,), "label", None, apart=False)
         np.testing.assert_array_equal(alone.members, np.argsort(labels, kind="stable"))
         for data, draw, window_bytes in (
@@ -82,7 +82,7 @@ def test_ranks_share_the_labels_the_manifest_and_the_checksums(
     monkeypatch.setattr(
         Reader, "read", lambda self, pieces: ranges.extend(pieces) or read(self, pieces)
     )
-    with Reader(folder / "set", context=context) as reader:
+    with Reader(folder / "set", comm=context) as reader:
         classes = sort_by_class((reader,), "label", context, apart=False)
     assert classes.counts.tolist() == [[150] * 4]
     assert sum(stop - start for start, stop in ranges) == 600 // context.size
@@ -95,7 +95,7 @@ def test_ranks_share_the_labels_the_manifest_and_the_checksums(
     )
     context.on_root(lambda: drop_block_checksums(folder / "set"), "rewriting the manifest")
     deferred = verification.ChecksumPolicy(0, on_first_read=True)
-    with Reader(folder / "set", context=context, verification=deferred) as reader:
+    with Reader(folder / "set", comm=context, verification=deferred) as reader:
         reader.verify_together([0, 599])
         reader.read([(0, 1), (599, 600)])
     assert sum(context.allgather_object(len(hashed), int)) == 2

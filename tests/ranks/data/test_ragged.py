@@ -45,12 +45,12 @@ def test_drivers(context, folder, driver, monkeypatch):
     monkeypatch.setattr("mpidl.data.storage.reader.EAGER_BYTES", 0)  # verify on first read
     if driver != "posix" and not is_parallel():
         pytest.skip("h5py is serial")
-    with Reader(shard(folder / "set", "--shared"), context=context, driver=driver) as reader:
+    with Reader(shard(folder / "set", "--shared"), comm=context, driver=driver) as reader:
         pieces = [[(0, 1), (1, 4), (5, 6)], [], [(10, 11)]][context.rank]
         indices = [index for piece in pieces for index in range(*piece)]
         assert_samples(reader.fields, reader.read(pieces), indices)
         sampler = LaneSampler(len(reader), 8, context.rank, context.size, window=2)
-        loader = Loader(reader, sampler, context=context)
+        loader = Loader(reader, sampler, comm=context)
         for batch in loader.epoch(0):
             assert_samples(reader.fields, batch.arrays, batch.samples)
         batches = loader.epoch(1)

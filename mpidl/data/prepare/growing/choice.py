@@ -52,5 +52,5 @@ class WritePathChoice:
         elif not (self.is_requested or self.obstacle) and sample_bytes >= DIRECT_BYTES:
             current_operation().note(
                 "ShardWriter(direct=True) writes such large samples several times as fast, and "
-                "from all ranks; its datasets need mpidl 0.11.0 or later"
+                "from all ranks"
             )

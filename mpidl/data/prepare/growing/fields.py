@@ -190,7 +190,7 @@ class FieldDeclaration:
             current_operation().note(
                 f"each shard and each published commit repeats {count:,} values of coordinates; "
                 "ShardWriter(coordinates_once=True) stores them once, but xarray then does not "
-                "show them in the shards, and readers need mpidl 0.12.0 or later"
+                "show them in the shards"
             )
 
     def _find_role(self, name: str) -> Role:

@@ -221,19 +221,21 @@ def align_source(
     aligns: bool,
     picks: Sequence[AxisPick] = (),
     classes: int | None = None,
-    declared: Sequence[str] | None = None,
+    model: StoredGrids | None = None,
 ) -> Source:
     """Return the source in the order of a dataset's or a model's grids, with warnings.
 
     Args:
         expected: By the name of the source's field.
         there: The owner of these grids, for messages.
-        aligns: If false, only warn.
+        aligns: If false, the source keeps its order.
         picks: The user's new selections, whose order stays.
         classes: See `guess_fixed_axes`.
-        declared: A model's value of `data.aligned_axes`.
+        model: The grids of the model, if `expected` are those. Another order that cannot be
+            aligned is then an error.
     """
     names = [name for name in source.fields if name in expected]
+    declared = model.aligned_axes if model else None
     kept = list(_list_fixed(source, declared, classes)) if expected else []
 
     def compare(name: str) -> GridComparison:
@@ -250,10 +252,23 @@ def align_source(
         result = compare(name)
         source = _with_alignment(source, name, result.alignment)
         findings.include(result)
+    if model and not model.by_position:
+        findings.check_order(where, there)
+        for name in names:
+            _check_joined_order(source.metadata.get(name, {}).get("joined"), expected[name])
     source = source.with_notes(findings.warnings(where, there))
     if expected and aligns:  # the training decides whether the grids of fields may differ
         return _report_fields(source, (), compares_grids=False)
     return _report_fields(replace(source, requires_one_grid=False), (source.plan or OPEN).picks)
+
+
+def _check_joined_order(joined: JoinedGrid | None, expected: FieldGrid) -> None:
+    """Reject files that differ in the order of a coordinate which all training samples shared."""
+    if joined is None:
+        return
+    for name, (place, difference) in joined.unaligned.items():
+        if name in expected.coordinates:
+            difference.check_order(place, joined.origin)
 
 
 def report_step(
@@ -262,7 +277,7 @@ def report_step(
     """Return the windows with a warning if a dataset or a model has another time step."""
     if (actual := describe_grids(source)) is None:
         return source
-    if expected is None:  # releases up to 0.8.0 have stored the step only in the plan
+    if expected is None:  # without grids, only the plan has the step
         step = plan.series.step if plan and plan.series else None
         expected = StoredGrids(step=step or 0.0, is_dated=actual.is_dated)
     result = GridComparison(different=compare_steps(actual, expected))
@@ -278,16 +293,14 @@ def align_with_model(
     aligns: bool = True,
     classes: int | None = None,
 ) -> Source:
-    """Return the samples of new files in the order of a model's training data, with warnings."""
+    """Return the samples of new files in the order of a model's training data, with warnings.
+
+    Raises:
+        DataError: The files have another order, and cannot be aligned.
+    """
     trained = grids or NO_GRIDS
     source = align_source(
-        source,
-        trained.fields,
-        where,
-        TRAINING_DATA,
-        aligns=aligns,
-        classes=classes,
-        declared=trained.aligned_axes,
+        source, trained.fields, where, TRAINING_DATA, aligns=aligns, classes=classes, model=trained
     )
     return report_step(source, grids, plan, where, TRAINING_DATA)
 

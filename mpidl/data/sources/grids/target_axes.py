@@ -1,6 +1,6 @@
 """Decides which axis of an input each axis of a target follows. A training run stores the result.
 
-Checkpoints of 0.9.0 lack it, and get it from the same rules, so these are frozen: add no case.
+A checkpoint without `links` gets them from the same rules, so a change affects its outputs too.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from mpidl.data.schema.grid import (
 from mpidl.data.schema.grid_comparison import (
     are_same_values,
     compare_grids,
+    is_counter,
     match_axes,
 )
 from mpidl.data.sources.layout.dates import decode_times
@@ -40,18 +41,12 @@ def link_target_axes(
             match: Literal["name", "values", "numbering"] = "name"
             partner = _find_named_axis(target, axis, grid)
             if partner is None:
-                match = "numbering" if _is_counter(target.along(axis)) else "values"
+                match = "numbering" if is_counter(target.along(axis)) else "values"
                 partner = _find_renamed_axis(target, axis, grid)
             if partner is not None:
                 is_same = is_same_axis((target, axis), (grid, partner))
                 links.append(AxisLink(label, axis, feature, partner, match, is_same))
     return tuple(links)
-
-
-def _is_counter(coordinate: GridCoordinate | None) -> bool:
-    """Return whether a coordinate only numbers its positions, and so does not identify an axis."""
-    values = coordinate.values.values if coordinate else np.empty(0)
-    return any(np.array_equal(values, first + np.arange(len(values))) for first in (0, 1))
 
 
 def _find_named_axis(target: FieldGrid, axis: int, feature: FieldGrid) -> int | None:

@@ -103,7 +103,7 @@ def list_grids(
 
 
 def find_grids(folder: Path, manifest: Manifest) -> StoredGrids:
-    """Return the grids of a dataset; for a release up to 0.8.0, what its origins have of them."""
+    """Return the grids of a dataset; if its manifest lacks them, what its origins have of them."""
     if manifest.grids:
         return manifest.grids
     with ignoring_all_but_outages(MpidlError, OSError):

@@ -133,31 +133,6 @@ def test_outputs_follow_the_stored_links(monkeypatch, capfd):
     np.testing.assert_array_equal(predict("b.nc").value.lat, array.lat + 1)
 
 
-@pytest.mark.ci("station")
-@pytest.mark.parametrize("declared", ["", "station", "site"])
-def test_stations_are_aligned_only_if_they_are_declared(declared, capfd):
-    array = xarray.DataArray(
-        weather().values[:, 0, :, 0], {"station": [*"abcd"]}, ("time", "station")
-    )
-    # The guess of earlier defaults would do the opposite.
-    array = (10 * array).astype("i4" if declared == "station" else "f4")
-    for name, u in {"a": array, "b": flipped(array, "station")}.items():
-        save(f"{name}.nc", u=u, v=array[:, 0].drop_vars("station") / 2)
-        command(f"index {name}.nc --feature u --label v --out {name}")
-    more = 'defaults = "0.10"; optim.lr = 1e-4' + f'; data.aligned_axes = ["{declared}"]' * bool(
-        declared
-    )
-    loss = train("mlp", more, defaults=False, data="a")["loss"]
-    assert any("no effect" in text for text in list_warnings(capfd)) == (declared == "site")
-    expected = predict("a.nc").value
-    for files in ("b.nc", "b", "a.nc b.nc"):
-        assert np.allclose(predict(files).value[-8:], expected) == (declared == "station")
-        assert ("aligned_axes" in list_warnings(capfd)[0]) != (declared == "station")
-    options = "--overwrite --set data.validation=b"
-    other = train("mlp", more, defaults=False, data="a", options=options)["loss"]
-    assert (other == loss) == (declared == "station")
-
-
 @pytest.mark.ci("ijk-ijk-v")
 @pytest.mark.parametrize(
     ("trained", "given", "label"), [("ijk", "ijk", "v"), ("xyz", "xyz", "w"), ("kji", "ijk", "w")]

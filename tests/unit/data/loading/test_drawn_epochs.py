@@ -298,7 +298,7 @@ def test_only_threads_that_may_call_mpi_read(driver, allows_threads, reader):
     context = None
     if allows_threads is not None:
         context = SimpleNamespace(threads_allowed=allows_threads, threads=3)
-    with closing(Loader(Recording(), LaneSampler(60, 5, window=3), context=context)) as loader:
+    with closing(Loader(Recording(), LaneSampler(60, 5, window=3), comm=context)) as loader:
         assert len(list(loader.epoch(0))) == 12
     prefetches = driver == "posix" or (driver, allows_threads) == ("mpio", True)
     assert (threading.current_thread() not in callers) == prefetches
