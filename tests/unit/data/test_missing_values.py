@@ -209,4 +209,4 @@ def test_each_column_of_a_wide_table_has_its_mean(tmp_path: Path, shard: Shard) 
     rows = ([f"g{n}" for n in columns], columns + 0.25, columns + 0.75, ["", *(columns[1:] + 0.5)])
     (tmp_path / "a.csv").write_text("".join(",".join(map(str, row)) + "\n" for row in rows))
     manifest = load_manifest(shard(tmp_path / "a.csv", tmp_path / "set"))
-    assert manifest.fields["features"].missing == tuple(columns + 0.5) and manifest.version == 7
+    assert manifest.fields["features"].missing == tuple(columns + 0.5)

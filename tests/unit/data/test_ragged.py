@@ -64,7 +64,7 @@ def test_windows_are_sized_by_the_densest_run():
 )
 def test_batches_equal_the_dataset(tmp_path, keys, options):
     with Reader(shard(tmp_path / "set", *options)) as reader:
-        assert reader.manifest.version == 7 and reader.fields["edge_index"].axes == (1,)
+        assert reader.fields["edge_index"].axes == (1,)
         assert_samples(reader.fields, reader.read([]), [])
         for window in (None, 2):
             loader = Loader(reader, LaneSampler(len(reader), 8, window=window))

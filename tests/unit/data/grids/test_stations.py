@@ -82,12 +82,12 @@ def test_stations_that_a_field_may_index_are_rejected(names, setting, capfd):
             run.predict(given)
     capfd.readouterr()
     for line in ("predict run a.nc b.nc --out x.nc", "evaluate run b", "evaluate run b.nc"):
-        command(line, DataError.exit_code)
+        command(line, 1)
         assert "--by-position" in capfd.readouterr().err
     by_position = np.ravel(run.predict(shuffled.level.values))
     for files in ("b.nc", "b"):
         np.testing.assert_allclose(predict(f"{files} --by-position"), by_position, rtol=1e-5)
-    fit(setting, validation="b", status=DataError.exit_code)
+    fit(setting, validation="b", status=1)
     assert "data.by_position = true" in capfd.readouterr().err
 
 

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.checkpoint.file.format import version_for
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.inference.inputs.entrance import without_opener_code
 from mpidl.inference.predict import Predictor
@@ -86,7 +85,6 @@ def test_new_files_pass_through_the_stored_copy(shell, context):
     assert "no known format" in shell("predict run new.bin --out q.nc --open none", fails=True)
     assert "expects the result of readers.py:columns" in shell("export run net.safetensors")
     spec = Predictor(Path("run"), context).spec
-    assert version_for({}, spec) == load_manifest(Path("data")).version == 13
     assert b"shift" not in msgspec.msgpack.encode(without_opener_code(spec))
 
 

@@ -41,7 +41,6 @@ def test_large_coordinates_are_in_one_file(tmp_path, monkeypatch, commits, first
     written = write(folder, append=True, direct=direct, coordinates_once=not first)
     arrays, manifest = read_dataset(folder)
     assert manifest.grids == written.grids == expected.grids
-    assert expected.version < manifest.version == 12
     np.testing.assert_array_equal(arrays["u"][2:], read_dataset(tmp_path / "usual")[0]["u"])
     with h5py.File(folder / manifest.shards[-1].file) as file:
         assert "variable" in file and "px" not in file

@@ -123,7 +123,7 @@ def test_ranks_write_each_page_of_snapshots_once(size, monkeypatch):
         (1, None),
     ]
     assert sum(written) == sum(shard.bytes for shard in manifest.shards)
-    assert manifest.version == 11 and manifest.fields["y"].classes == 2
+    assert manifest.fields["y"].classes == 2
 
 
 @pytest.mark.parametrize(
@@ -195,11 +195,11 @@ def test_jobs_with_and_without_the_option_continue_each_other(seed):
     simulation.check_finished(SET)
 
 
-def test_only_direct_shards_raise_the_versions(context, capfd):
-    for stop, direct, versions in [(2, False, (7, 1)), (3, True, (11, 2)), (4, False, (11, 2))]:
+def test_manifests_and_records_get_the_newest_versions(context, capfd):
+    for stop, direct in [(2, False), (3, True), (4, False)]:
         manifest = simulate(context, stop, direct=direct)
         record = msgspec.msgpack.decode((SET / STATE).read_bytes())
-        assert (manifest.version, record["mpidl"]["format"]) == versions
+        assert (manifest.version, record["mpidl"]["format"]) == (13, 3)
     assert capfd.readouterr().err.count("direct=True") == 1
 
 

@@ -134,6 +134,5 @@ def test_only_a_typed_role_keeps_a_column(capfd):
     command("shard a.csv --label mass --read 'weight=other a=other' --out kept")
     like, kept = load_manifest(Path("like")), load_manifest(Path("kept"))
     assert kept.fields.keys() - like.fields.keys() == {"weight"}
-    assert like.version < kept.version == 10
     notes = capfd.readouterr().err
     assert "--read weight=drop" in notes and "fill the gaps" in notes
