@@ -338,12 +338,9 @@ def get_communicator(ranks: MPITypes.Comm | Context | Activity) -> MPITypes.Comm
 
 
 def resolve_ranks(
-    comm: MPITypes.Comm | Context | Activity | None,
-    context: Context | None = None,
-    *,
-    is_collective: bool = True,
+    comm: MPITypes.Comm | Context | Activity | None, *, is_collective: bool = True
 ) -> Context | None:
-    """Return the context of a call's `comm=`, or of its older argument `context=`.
+    """Return the context of a call's `comm=`.
 
     The default ranks do not change, and repeated calls create no further communicator.
 
@@ -351,18 +348,12 @@ def resolve_ranks(
         is_collective: If False, do not communicate. For a communicator, only the rank, the size
             and the threads of the result are then valid.
     """
-    if comm is not None and context is not None:
-        what = "comm and context cannot both be given"
-        raise ConfigError(what, option="comm", remedy="pass only comm")
-    if comm is None and not hasattr(context, "Get_rank"):
-        return context
-    ranks = context if comm is None else comm
-    if ranks is None or isinstance(ranks, Context):
-        return ranks
+    if comm is None or isinstance(comm, Context):
+        return comm
     mpi.require_running()
     if is_collective:
-        return _find_context(get_communicator(ranks), None)
-    return _with_communicator(single_rank(), _check_usable(get_communicator(ranks)))
+        return _find_context(get_communicator(comm), None)
+    return _with_communicator(single_rank(), _check_usable(get_communicator(comm)))
 
 
 def _with_communicator(context: Context, comm: MPITypes.Intracomm) -> Context:

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from mpidl.files.decoding import decode_tree
-from mpidl.migrations import Tree, settings_14
+from mpidl.migrations import Tree, grids_14, reading_plans, settings_14
 
 
 class Field(msgspec.Struct):
@@ -52,6 +52,7 @@ def migrate(tree: Tree) -> Tree:
     config = settings_14.migrate(old.config)
     if settings_14.is_run(config):
         config["data"] = _infer_data_settings(config["data"], old.inputs)
+    tree = grids_14.add_by_position(reading_plans.mark_checkpoint(tree))
     return {**tree, "version": 15, "config": config}
 
 

@@ -129,7 +129,7 @@ def test_each_step_of_a_window_has_the_range_of_its_column(rng):
 def test_a_grid_beside_a_parameter_has_no_range(rng):
     u, nu = rng.normal(size=(2, 24, 3, 2))
     shard_arrays({"u": u, "nu": nu[:, 0, 0], "y": u}, 16, "--feature u --feature nu --label y")
-    train(data={"feature": ["u", "nu"]}, defaults="0.13")
+    train(data={"feature": ["u", "nu"]})
     command("export run net.c")
     known, (_, high) = read_constants()
     assert not known and high.tolist() == [np.finfo(float).max] * 6 + [nu[:16, 0, 0].max()]

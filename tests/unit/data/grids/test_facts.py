@@ -11,7 +11,6 @@ import mpidl  # noqa: E402
 from mpidl.task import InputSpec  # noqa: E402
 from tests.support.data.gridded import (  # noqa: E402
     command,
-    flipped,
     in_temporary_folder,  # noqa: F401
     list_warnings,
     load,
@@ -75,21 +74,21 @@ def test_the_time_of_a_forecast_before_a_long_step(trained, given, at_next_row, 
         assert out[name].values[last - 1] == pytest.approx(expected, abs=0.1), name
 
 
-@pytest.mark.ci("0.11-missing1-1")
+@pytest.mark.ci("true-missing1-1")
 @pytest.mark.parametrize(
-    ("release", "missing", "lead"),
+    ("ignores", "missing", "lead"),
     [
-        ("0.10", [30], 2),
-        ("0.11", [30], 1),
-        ("0.11", [9, 10, 31, 40], 1),
-        ("0.11", [15, 30, 45, 60], 2),
+        ("false", [30], 2),
+        ("true", [30], 1),
+        ("true", [9, 10, 31, 40], 1),
+        ("true", [15, 30, 45, 60], 2),
     ],
 )
-def test_missing_training_rows_keep_the_lead_time(release, missing, lead, monkeypatch):
+def test_missing_training_rows_keep_the_lead_time(ignores, missing, lead, monkeypatch):
     monkeypatch.setitem(STEPS, "gaps", np.diff(np.delete(np.arange(65.0), missing)))
     save_series("gaps")
     command(f"shard gaps.nc {FORECAST} --out data")
-    train("mlp", f'defaults = "{release}"; optim.lr = 1e-4', defaults=False)
+    train("mlp", f"data.ignore_rare_gaps = {ignores}; optim.lr = 1e-4")
     time = save_series("hole")
     last = np.diff(time).argmax()
     assert predict("hole.nc").valid_time.values[last - 1] == time[last] + lead
@@ -125,7 +124,7 @@ def test_outputs_follow_the_stored_links(monkeypatch, capfd):
     array = weather()[:, 0].drop_vars("level")
     save("a.nc", u=array, v=array)
     command("shard a.nc --feature u --label v --out data")
-    train("mlp", 'defaults = "0.10"', defaults=False)
+    train("mlp")
     assert "lat follows lat of u" in "".join(capfd.readouterr())
     for name in ("link_axes", "match_sizes", "describe_unknown_target"):
         monkeypatch.delattr(f"mpidl.inference.results.guessed_grids.GuessedGrids.{name}")

@@ -213,16 +213,15 @@ def test_a_stack_with_as_many_channels_as_planes_is_not_transposed():
     raw = xarray.DataArray(values, dims=("sample", "channel", "z", "y", "x"))
     save("a.nc", raw=raw, mask=(raw[:, 1] > 0).astype("u1"))
     command("index a.nc --feature raw --label mask --out data")
-    train("net.py:Local", 'defaults = "0.9"; model.inputs = 2; model.outputs = 2', defaults=False)
+    train("net.py:Local", "model.inputs = 2; model.outputs = 2")
     command("predict run data --out stored.nc")
     actual = predict(raw=raw).probability
     np.testing.assert_array_equal(actual, load("stored.nc").probability)
     assert actual.dims == ("sample", "z", "y", "x", "probability_axis_4")
 
 
-@pytest.mark.ci("x.permute(0, 2, 3, 1)[:, None]-False", "x-False")
+@pytest.mark.ci("x.permute(0, 2, 3, 1)[:, None]", "x")
 @pytest.mark.slow
-@pytest.mark.parametrize("defaults", [True, False])
 @pytest.mark.parametrize(
     "body",
     [
@@ -232,14 +231,14 @@ def test_a_stack_with_as_many_channels_as_planes_is_not_transposed():
         "x",
     ],
 )
-def test_cubes_meet_their_labels(body, defaults):
+def test_cubes_meet_their_labels(body):
     values = np.random.default_rng(0).normal(size=(8, 4, 4, 4)).astype("f4")
     with h5py.File("a.h5", "w") as file:
         file["u"] = file["v"] = values
     source = Path("net.py").read_text()
     Path("net.py").write_text(source.replace("return x + 0", f"return ({body}) + 0"))
     command("index a.h5 --feature u --label v --axes sample,z,y,x --out data")
-    assert train(defaults=defaults)["r2"] > 0.95
+    assert train()["r2"] > 0.95
     command("predict run a.h5 --out out.nc")
     np.testing.assert_allclose(
         load("out.nc").value_v.transpose("sample", ..., "y", "x"), values, atol=0.6
@@ -271,11 +270,11 @@ def test_levels_are_scaled_by_all_training_values(name, monkeypatch):
     command(f"{name} a.nc --feature t --label q --missing mean --axes time,level,y,x --out moved")
     command("index a.nc --feature t --label q --missing mean --out data")
     data = "data" if name == "index" else "moved"
-    train(more='defaults = "0.9"', defaults=False, data=data)
+    train(data=data)
     (feature,) = mpidl.Predictor("run").spec.features
     np.testing.assert_allclose(feature.mean, array.mean(["time", "lat", "lon"]), rtol=1e-5)
     np.testing.assert_allclose(feature.std, array.std(["time", "lat", "lon"]), rtol=1e-5)
-    train()  # the defaults of 0.8 keep their estimate
+    train(more="data.exact_levels = false")  # an estimate
     assert mpidl.Predictor("run").spec.features[0].mean != pytest.approx(feature.mean, rel=1e-3)
 
 

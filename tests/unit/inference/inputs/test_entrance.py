@@ -68,11 +68,11 @@ def test_values_without_a_mask_stay_as_they_are():
     assert np.isnat(fill_masked(dates)).tolist() == [False, True]
 
 
-def train(options, defaults="0.14"):
+def train(options):
     a, b = np.random.default_rng(0).normal(size=(2, 60))
     np.savetxt("raw.csv", np.c_[a, b, a + b], delimiter=",", header="a,b,y", comments="")
     assert main(f"shard raw.csv --label y --out data {options}".split()) == 0
-    return mpidl.fit("data", model="mlp", epochs=1, defaults=defaults, output="run", verbose=False)
+    return mpidl.fit("data", model="mlp", epochs=1, output="run", verbose=False)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
@@ -86,26 +86,16 @@ def test_a_code_is_missing_only_in_its_column(dtype, tmp_path, monkeypatch):
     assert model(coded)[0] != model(np.array([[np.nan, 1]], dtype))[0]
 
 
-@pytest.mark.parametrize(
-    ("defaults", "column", "applies"),
-    [("0.13", "a", False), ("0.13", "minus_a", True), ("0.14", "a", True)],
-)
-def test_fine_tuning_applies_the_function_unless_the_file_may_be_converted(
-    defaults, column, applies, tmp_path, monkeypatch, capsys
-):
+def test_fine_tuning_applies_the_function(tmp_path, monkeypatch):
     pytest.importorskip("pandas")
     monkeypatch.chdir(tmp_path)
     Path("reader.py").write_text(READER)
-    run = train("--open reader.py:flip", defaults)
-    Path("new.csv").write_text(f"{column},b,y\n" + "".join(f"{n}.5,1.5,0.5\n" for n in range(8)))
-    capsys.readouterr()
+    run = train("--open reader.py:flip")
+    Path("new.csv").write_text("a,b,y\n" + "".join(f"{n}.5,1.5,0.5\n" for n in range(8)))
     tuned = run.fit("new.csv", "y", epochs=1, test=None, output="tuned", verbose=False)
-    assert (
-        "warning: new.csv is read directly, although reader.py:flip" in capsys.readouterr().err
-    ) != applies
     with Reader(tuned.predictor.config.data.train) as reader:
-        assert (reader.read([(0, 8)])["features"][:, 0] < 0).all() == applies
-    assert bool(tuned.predictor.spec.opener) == applies
+        assert (reader.read([(0, 8)])["features"][:, 0] < 0).all()
+    assert tuned.predictor.spec.opener
 
 
 QUIET = {"epochs": 1, "seed": 0, "verbose": False}
@@ -123,28 +113,21 @@ def test_a_code_is_a_value_in_a_dataset_that_does_not_declare_it(tmp_path, monke
     assert run.evaluate("zero.csv")["loss"] != pytest.approx(losses[0], rel=1e-5)
 
 
-@pytest.mark.parametrize("has_code", [False, True])
-def test_earlier_defaults_fine_tune_like_the_training_only_on_codes(
-    has_code, tmp_path, monkeypatch
-):
+def test_fine_tuning_reads_the_codes_like_the_training(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    run = train("--missing mean --missing-value b=-99", "0.13")
-    last = -99 if has_code else 7
-    Path("new.csv").write_text(f"a,b,y\n0.5,1.5,0.5\n1.5,2.5,4.5\n2.5,{last},1.5\n")
+    run = train("--missing mean --missing-value b=-99")
+    Path("new.csv").write_text("a,b,y\n0.5,1.5,0.5\n1.5,2.5,4.5\n2.5,-99,1.5\n")
     tuned = run.fit("new.csv", "y", test=None, batch_size=2, **QUIET)
     with Reader(tuned.predictor.config.data.train) as reader:
         assert not (reader.read([(0, 3)])["features"] == -99).any()
-        assert bool(reader.manifest.plan.column("b").missing) == has_code
+        assert reader.manifest.plan.column("b").missing
 
 
-@pytest.mark.parametrize("defaults", ["0.13", "0.14"])
-def test_fine_tuning_on_an_array_keeps_the_columns_only_with_new_defaults(
-    defaults, tmp_path, monkeypatch
-):
+def test_fine_tuning_on_an_array_keeps_the_columns(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     x = np.random.default_rng(1).normal(size=(20, 2))
-    (field,) = train("", defaults).fit(x, x.sum(1), **QUIET).predictor.spec.features
-    assert tuple(field.columns or ()) == (("a", "b") if defaults == "0.14" else ())
+    (field,) = train("").fit(x, x.sum(1), **QUIET).predictor.spec.features
+    assert tuple(field.columns or ()) == ("a", "b")
 
 
 def test_the_keys_of_a_dict_need_not_be_strings(tmp_path):
@@ -165,7 +148,7 @@ def test_predictions_have_the_axes_of_a_data_array(tmp_path):
     xarray = pytest.importorskip("xarray")
     u = xarray.DataArray(np.random.default_rng(0).normal(size=(12, 4, 6)), dims=("n", "lat", "lon"))
     model = {"name": "fno", "width": 4, "modes": 2}
-    options = {"model": model, "defaults": "0.13", "output": tmp_path / "run", **QUIET}
+    options = {"model": model, "output": tmp_path / "run", **QUIET}
     run = mpidl.fit(xarray.Dataset({"u": u, "v": 2 * u}), "v", **options)
     transposed = run.predict(u.transpose("n", "lon", "lat"))
     np.testing.assert_array_equal(transposed, run.predict(u).swapaxes(1, 2))
