@@ -118,8 +118,6 @@ nav:
       - PyTorch loops: reference/api/torch.md
       - Collectives with the names of other libraries: reference/api/distributed.md
       - Strategies, tasks and backends: reference/api/extending.md
-      - Kept names: reference/api/kept.md
-      - Deprecated names: reference/api/deprecated.md
   - Measurements:
       - "Measurements": evidence/summary.md
       - "Tables of measurements": evidence/tables.md

@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from tests.interface.declared import HAS_TORCH, members_of, needs_torch, places, table
+from tests.interface.declared import HAS_TORCH, members_of, needs_torch, table
 
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "docs" / "reference" / "api"
@@ -39,8 +39,6 @@ FIRST = {
     "mpidl.optim": "Optimizer",
 }
 HEADER = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
-KEPT = """A new program needs none of these names. They belong to the [public
-interface](../compatibility.md), are tested, and give no warning. Python's `help` describes them."""
 SECTION = re.compile(r"(Args|Attributes|Raises|Returns|Yields|Examples?|Notes?):")
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
@@ -50,7 +48,7 @@ def public_names(with_torch: bool = HAS_TORCH) -> dict[str, list[str]]:
     """Return the public names of each package; mpidl.torch only if `with_torch` is set."""
     return {
         package: sorted(names, key=sort_key)
-        for package, names in sorted(table("names").items())
+        for package, names in sorted(table("documented").items())
         if with_torch or not needs_torch(package)
     }
 
@@ -95,7 +93,7 @@ def quote(names: Iterable[str]) -> str:
 def pages() -> dict[Path, str]:
     """Return the text of each page. An object with several names is described under the first."""
     links: dict[int, str] = {}
-    result = {FOLDER / "kept.md": list_kept()}
+    result = {}
     for page, (title, _) in PAGES.items():
         if page == "torch" and not HAS_TORCH:
             continue
@@ -121,25 +119,6 @@ def pages() -> dict[Path, str]:
     return result
 
 
-def list_kept() -> str:
-    """Return the page with the public names and members that have no entry."""
-    rows = table("kept") | table("kept_members")
-    rows |= {place: names for place, names in table("members").items() if place in places("kept")}
-    lines = [
-        "# Kept names",
-        "",
-        HEADER,
-        "",
-        KEPT,
-        "",
-        "| module or class | names |",
-        "| --- | --- |",
-    ]
-    for owner, names in sorted((key.replace(":", "."), names) for key, names in rows.items()):
-        lines.append(f"| `{owner}` | {quote(sorted(names, key=sort_key))} |")
-    return "\n".join(lines) + "\n"
-
-
 def is_definition(value: Any) -> bool:
     """Return whether a value is a class or function of mpidl, and not a constant or type alias."""
     is_callable = inspect.isclass(value) or inspect.isroutine(value)
@@ -156,7 +135,7 @@ def entry(package: str, name: str, value: Any) -> Iterator[str]:
         yield code(assignment(package, name) or f"{name} = {literal(value)}")
     elif inspect.isclass(value):
         yield code(signature(f"class {name}", value, returns=False))
-        yield from markdown(value.__doc__, members_of(value, "kept_members"))
+        yield from markdown(value.__doc__, members_of(value))
         if required := sorted(getattr(value, "__abstractmethods__", ())):
             yield wrap(f"**A subclass must write:** {quote(required)}.")
         if bases := [base.__name__ for base in value.__bases__ if is_definition(base)]:
@@ -176,7 +155,7 @@ def members(owner: str, cls: type[Any]) -> Iterator[str]:
     sections: list[str] = []
     public = {name for names in public_names().values() for name in names}
     bases = [base for base in cls.__mro__[1:] if base.__name__ in public or not is_definition(base)]
-    declared = members_of(cls) - members_of(cls, "kept_members")
+    declared = members_of(cls)
     seen = {name for base in bases for name in dir(base)}
     for base in cls.__mro__:
         for name, member in vars(base).items():
@@ -265,8 +244,8 @@ def literal(value: Any) -> str:
     return text if is_plain and "<" not in text and len(text) <= 40 else "..."
 
 
-def markdown(docstring: str | None, omitted: Collection[str] = ()) -> Iterator[str]:
-    """Convert a Google-style docstring to blocks of Markdown, without `omitted` attributes."""
+def markdown(docstring: str | None, attributes: Collection[str] = ()) -> Iterator[str]:
+    """Convert a Google-style docstring to blocks of Markdown, with only these attributes."""
     text = inspect.cleandoc(docstring or "")
     text = re.sub(r"(?<!`)docs/([\w/-]+)\.md(#[\w-]+)?", r"[\1](../../\1.md\2)", text)
     section = ""
@@ -284,7 +263,7 @@ def markdown(docstring: str | None, omitted: Collection[str] = ()) -> Iterator[s
             continue
         if section == "Attributes":
             rows = re.split(r"\n\b", body)
-            body = "\n".join(row for row in rows if row.partition(":")[0] not in omitted)
+            body = "\n".join(row for row in rows if row.partition(":")[0] in attributes)
             if not body:
                 continue
         if label:

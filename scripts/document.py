@@ -7,8 +7,7 @@
 | | cluster.toml; mpidl.environment |
 | docs/reference/formats.md | the importers of raw data |
 | docs/reference/models.md | mpidl.task.metrics; the records of metrics.jsonl |
-| docs/reference/compatibility.md | mpidl.migrations; mpidl.compat.differences |
-| docs/reference/api/deprecated.md | mpidl.compat |
+| docs/reference/compatibility.md | mpidl.migrations |
 | docs/evidence/tables.md | scripts/published.py |
 | docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
 | docs/architecture.md | the docstrings of the packages; their order in pyproject.toml |
@@ -50,11 +49,7 @@ from mpidl.cli.command import describe_command
 from mpidl.cli.main import COMMANDS, load_command
 from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers.base import Partition
-from mpidl.compat.differences import DIFFERENCES
-from mpidl.compat.rows import Call
-from mpidl.compat.tables import CALLS, NAMES, names_of
 from mpidl.config import Config
-from mpidl.config.defaults import DEFAULTS, Default
 from mpidl.data.formats import IMPORTERS
 from mpidl.environment import VARIABLES
 from mpidl.errors import LOST, STOPPED
@@ -78,7 +73,6 @@ PAGES = (
     REFERENCE / "compatibility.md",
     ROOT / "docs" / "evidence" / "tables.md",
     REFERENCE / "api.md",
-    REFERENCE / "api" / "deprecated.md",
     ROOT / "docs" / "architecture.md",
     ROOT / "README.md",
     ROOT / "kernels" / "README.md",
@@ -135,13 +129,10 @@ def tables() -> dict[str, str]:
         "metrics": metrics(),
         "records": records(),
         "settings": settings(),
-        "defaults": defaults(),
         "serving": serving(),
         "cluster": cluster(),
         "variables": variables(),
-        "names": names(),
         "formats": formats(),
-        "differences": differences(),
         "matrix": strategy_matrix(),
         "conflicts": conflicts(),
         "packages": packages(),
@@ -150,14 +141,6 @@ def tables() -> dict[str, str]:
         "accuracy": published.summary(),
         "speed": speed_table.summarize(ROOT),
     }
-
-
-def differences() -> str:
-    """Return one row for each behavior that MPIDL_COMPAT restores."""
-    lines = ["| value | a program that | by default | with the value |", "| --- " * 4 + "|"]
-    for row in DIFFERENCES:
-        lines.append(f"| `{row.release}` | {row.program} | {row.default} | {row.earlier} |")
-    return "\n".join(lines) + "\n"
 
 
 def strategy_features() -> dict[str, ActiveFeatures]:
@@ -330,16 +313,6 @@ def settings() -> str:
     return "\n".join(section(name, kind) for name, kind in sections.items())
 
 
-def defaults() -> str:
-    """Return one row for each setting or behavior that a value of `defaults` changes."""
-    lines = ["| since | setting | applies to runs | effect |", "| --- " * 4 + "|"]
-    for release, entries in DEFAULTS.items():
-        for entry in entries:
-            setting = f"`{entry.describe()}`" if isinstance(entry, Default) else "none"
-            lines.append(f"| {release} | {setting} | {entry.runs} | {entry.benefit} |")
-    return "\n".join(lines) + "\n"
-
-
 def serving() -> str:
     """Describe the sections of models.toml."""
     sections = {
@@ -359,12 +332,12 @@ def cluster() -> str:
 def section(name: str, kind: type[Section]) -> str:
     if issubclass(kind, Selection):
         return selection(name, kind)
-    text = f"### [{name}]\n\n{summary(kind)}\n\n{table(rows(kind, ''))}"
+    text = f"### [{name}]\n\n{summary(kind)}\n\n{table(public_rows(name, kind))}"
     if not issubclass(kind, Choice):
         return text
     alike: dict[tuple[Row, ...], list[str]] = {}
     for each in kind.REGISTRY:
-        options = tuple(rows(kind.REGISTRY.options(each), ""))
+        options = tuple(public_rows(name, kind.REGISTRY.options(each)))
         if options:
             alike.setdefault(options, []).append(f'`"{each}"`')
     for options, names in alike.items():
@@ -378,6 +351,23 @@ def selection(name: str, kind: type[Selection]) -> str:
         row for each in kind.REGISTRY for row in rows(kind.REGISTRY.options(each), f"{each}.")
     )
     return f"### [{name}]\n\n{summary(kind)}\n\n{table(entries)}"
+
+
+def public_rows(name: str, kind: type[Section]) -> Iterator[Row]:
+    """Yield the rows of the section `name`, without its internal settings and values."""
+    internal = declared.internal_settings()
+    for key, value, text in rows(kind, ""):
+        if f"{name}.{key}" in internal:
+            continue
+        meaning, _, listed = text.partition(" One of ")
+        words = re.findall(r'"([^"]*)"', listed)
+        public = [word for word in words if f"{name}.{key}={word}" not in internal]
+        if public == words:
+            yield key, value, text
+        elif all(word in meaning for word in public):
+            yield key, value, meaning
+        else:
+            yield key, value, f"{meaning} {choices(public)}"
 
 
 def rows(kind: type[Section], prefix: str) -> Iterator[Row]:
@@ -464,35 +454,6 @@ def variables() -> str:
     public = [v for v in VARIABLES if f"env {v.name}" in declared.options("options")]
     lines += [f"| `{v.name}` | {v.default or '-'} | {escape(v.meaning)} |" for v in public]
     return "\n".join(lines) + "\n"
-
-
-def names() -> str:
-    """Return the table of deprecated names and their replacements."""
-    lines = ["| deprecated | replacement | since |", "| --- | --- | --- |"]
-    for place in NAMES:
-        owner = place.removeprefix("mpidl.").replace(":", ".")
-        for old, row in names_of(place).items():
-            lines.append(f"| `{owner}.{old}` | {code(row.new)} | {row.since} |")
-    for place, call in CALLS.items():
-        owner = place.removeprefix("mpidl.").replace(":", ".").removesuffix(".__init__")
-        lines += [f"| `{owner}{old}` | {new} | {call.since} |" for old, new in call_arguments(call)]
-    return "\n".join(lines) + "\n"
-
-
-def call_arguments(call: Call) -> Iterator[tuple[str, str]]:
-    """Yield the deprecated arguments of a function and their replacements."""
-    if call.by:
-        yield "(...)", code(call.new)
-    else:
-        yield from ((f"({old}=)", f"`{new}=`") for old, new in call.names.items())
-
-
-def code(text: str) -> str:
-    """Format a leading Python expression as code; text after a comma stays prose."""
-    name = re.match(r"[\w.]+(\[\w+\])?[\w.]*(\(.*\))?", text)
-    assert name is not None, text
-    rest = text[name.end() :]
-    return f"`{name[0]}`{rest}" if rest[:1] in ("", ",") else text
 
 
 def formats() -> str:

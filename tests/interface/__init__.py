@@ -1,9 +1,9 @@
-"""The public interface: lists of it, and what a later version has lost of one.
+"""The public interface: what the manual of the last release shows, and how this tree differs.
 
-`public.toml` declares the public Python names, class members, flags and environment variables. All
-commands, settings, routes, exit statuses and extras are public too. `lists` records their
-signatures and defaults, for each release and for the working tree (see `history`).
+`public.toml` declares the public Python names, class members, flags and environment variables.
+Commands, settings, routes, exit statuses and extras are public too, unless it lists them as
+internal. `lists/interface.txt` records their signatures and defaults in the last release.
 
-    python -m tests.interface           # what the working tree has lost; exit 1 where it has
-    python -m tests.interface --write   # record the working tree, after an addition
+    python -m tests.interface             # the differences; exit 1 if the changelog omits one
+    python -m tests.interface --release   # record the working tree as the last release
 """

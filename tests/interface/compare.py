@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Iterator
 from typing import Any
 
 from tests.interface.declared import is_importable
 from tests.interface.facts import Facts, Interface, look_up
-from tests.interface.python import Signature, describe, former_member, former_signature
-from tests.interface.settings import is_taken
+from tests.interface.python import Signature, describe
 
 WIDER = {("1", "'+'"), ("1", "'*'"), ("1", "'?'"), ("'+'", "'*'")}  # numbers of values
 
@@ -54,25 +52,13 @@ def _compare_parameter(
         yield f"{name!r} is {present[0]} by default, was {default[0]}"
 
 
-def _best(old: Signature | None, *takes: Signature | None) -> list[str]:
-    """The losses with the one of several signatures that fits best."""
-    return min(
-        ([*compare_calls(old, new)] for new in takes if new is not None), key=len, default=[]
-    )
-
-
 def compare_members(thing: Any, old: Facts, new: Facts) -> Iterator[str]:
     """What objects of a class have lost."""
     for name, call in old["members"].items():
-        former, signatures = former_member(thing, name)
         if name in new["members"]:
-            held = inspect.getattr_static(thing, name, None)
-            held = getattr(held, "__func__", held)
-            signatures = [new["members"][name], *filter(None, [former_signature(held)])]
-        elif not former and not hasattr(thing, name):  # it may come from a base in PyTorch
+            yield from (f"{name}: {what}" for what in compare_calls(call, new["members"][name]))
+        elif not hasattr(thing, name):  # it may come from a base in PyTorch
             yield f"has no {name!r} any more"
-            continue
-        yield from (f"{name}: {what}" for what in _best(call, *signatures))
 
 
 def compare_names(place: str, old: Facts) -> Iterator[str]:
@@ -87,7 +73,7 @@ def compare_names(place: str, old: Facts) -> Iterator[str]:
     if old["is"] != new["is"] and not {old["is"], new["is"]} <= {"class", "function"}:
         yield f"was a {old['is']}, is a {new['is']}"
         return
-    yield from _best(old.get("call"), new.get("call"), former_signature(thing))
+    yield from compare_calls(old.get("call"), new.get("call"))
     if old["is"] == new["is"] == "class":
         yield from compare_members(thing, old, new)
     gone = set(old.get("keys", ())) - set(new.get("keys", ()))
@@ -120,10 +106,10 @@ def accepts_all(new: str, old: str) -> bool:
     return new == old
 
 
-def compare_settings(name: str, old: Facts, new: Facts) -> Iterator[str]:
+def compare_settings(old: Facts, new: Facts) -> Iterator[str]:
     """What is lost of a setting."""
     for word in old.get("words", ()):
-        if word not in new.get("words", [word]) and not is_taken(name, word):
+        if word not in new.get("words", [word]):
             yield f"does not take {word!r} any more"
     if new.get("required") and not old.get("required"):
         yield "is required now"
@@ -137,33 +123,27 @@ def compare_settings(name: str, old: Facts, new: Facts) -> Iterator[str]:
 
 
 def compare_variables(old: Facts, new: Facts) -> Iterator[str]:
-    """What is lost of an environment variable; those of 0.1.0 are listed by name only."""
-    if old and old["default"] != new["default"]:
+    """What is lost of an environment variable."""
+    if old["default"] != new["default"]:
         yield f"is {new['default']!r} by default, was {old['default']!r}"
     gone = set(old.get("choices", ())) - set(new["choices"])
     yield from (f"does not take {name!r} any more" for name in sorted(gone))
 
 
 def compare(old: Interface, new: Interface) -> Iterator[str]:
-    """What is lost.
-
-    Versions and keys of files may change: that earlier ones open is tested with stored files.
-    """
+    """Yield "NAME: WHAT" for each loss. Stored files have their own tests, in tests/promise."""
     for name, facts in old.items():
         kind, _, rest = name.partition(" ")
         present = new.get(name)
         said: Iterator[str] = iter(())
         if kind == "python":
             said = compare_names(rest, facts)
-        elif kind == "file":
-            continue
         elif present is None:
-            is_kept = kind == "toml" and is_taken(rest, facts.get("default"))
-            said = iter(() if is_kept else ("gone",))
+            said = iter(("gone",))
         elif kind == "command":
             said = compare_flags(facts, present)
         elif kind == "toml":
-            said = compare_settings(rest, facts, present)
+            said = compare_settings(facts, present)
         elif kind == "env":
             said = compare_variables(facts, present)
         elif kind in ("grpc", "exit") and facts != present:

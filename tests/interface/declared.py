@@ -9,19 +9,12 @@ from tests.interface.facts import look_up
 
 PATH = Path(__file__).with_name("public.toml")
 HAS_TORCH = importlib.util.find_spec("torch") is not None
-# A table of `table` -> the tables of the file that it joins
-JOINED = {"names": ("documented", "kept"), "members": ("members", "kept_members")}
 
 
 @cache
 def table(name):
     """Return a table of the file, with each string split into its names."""
-    tree = tomllib.loads(PATH.read_text())
-    rows = {}
-    for part in JOINED.get(name, [name]):
-        for key, text in tree[part].items():
-            rows.setdefault(key, []).extend(text.split())
-    return rows
+    return {key: text.split() for key, text in tomllib.loads(PATH.read_text())[name].items()}
 
 
 def needs_torch(place):
@@ -39,14 +32,14 @@ def places(*tables):
 
 
 @cache
-def _classes(source):
-    rows = table(source).items()
+def _classes():
+    rows = table("members").items()
     return [(look_up(place), names) for place, names in rows if is_importable(place)]
 
 
-def members_of(cls, source="members"):
+def members_of(cls):
     """Return the declared members of a class and of its bases."""
-    return {name for owner, names in _classes(source) if owner in cls.__mro__ for name in names}
+    return {name for owner, names in _classes() if owner in cls.__mro__ for name in names}
 
 
 @cache
@@ -57,6 +50,11 @@ def options(name):
         for owner, words in table(name).items()
         for word in words
     }
+
+
+def internal_settings():
+    """Return the internal settings as "SECTION.KEY", and such values as "SECTION.KEY=VALUE"."""
+    return {place.replace(":", ".") for place in places("internal_settings")}
 
 
 def is_option(name):

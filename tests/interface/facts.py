@@ -6,7 +6,6 @@ import importlib
 import json
 import re
 import sys
-import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -15,21 +14,13 @@ Facts = dict[str, Any]
 Interface = dict[str, Facts]  # "kind name" -> what is known of it
 
 
-def look_up(places: str) -> Any:
-    """The first of "module:name module:name" that exists; None if none does.
-
-    Former names count: that they warn is another matter.
-    """
-    for place in places.split():
-        module, _, name = place.partition(":")
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)
-            try:
-                found = importlib.import_module(module)
-                return getattr(found, name) if name else found
-            except (ImportError, AttributeError):
-                continue
-    return None
+def look_up(place: str) -> Any:
+    """Return the object at "module:name", or None if it does not exist."""
+    module, _, name = place.partition(":")
+    try:
+        return getattr(importlib.import_module(module), name)
+    except (ImportError, AttributeError):
+        return None
 
 
 def text_of(value: Any) -> str:

@@ -1,18 +1,19 @@
-"""The stored lists, and what has been left out of them on purpose."""
+"""The recorded interface of the last release, and the working tree's differences from it."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
 from tests.interface import commands, declared, facts, others, python, settings
 from tests.interface.compare import compare
-from tests.interface.history import PRESENT, read_lists, write_lists
+from tests.paths import ROOT
 
 FOLDER = Path(__file__).parent / "lists"
-LEFT_OUT = FOLDER / "left_out.txt"
-NAMES = tuple(read_lists())
-FIRST_EXACT = "0.13.0"
+PATH = FOLDER / "interface.txt"  # each line has a public name, a tab, and its facts as JSON
+CHANGELOG = ROOT / "CHANGELOG.md"
 
 
 @cache
@@ -23,52 +24,46 @@ def existing() -> facts.Interface:
 
 def collect() -> facts.Interface:
     """Return the public interface of the working tree."""
-    public = declared.options("options")
-    entries = existing().items()
-    return {
-        name: facts for name, facts in entries if name in public or not declared.is_option(name)
-    }
+    options, internal = declared.options("options"), declared.internal_settings()
+    public = {}
+    for name, entry in existing().items():
+        key = name.removeprefix("toml run.toml ").partition(" [")[0]
+        if key in internal or (declared.is_option(name) and name not in options):
+            continue
+        public[name] = dict(entry)
+        if "words" in entry:
+            words = entry["words"]
+            public[name]["words"] = [word for word in words if f"{key}={word}" not in internal]
+    return public
 
 
-def read(name: str) -> facts.Interface:
-    """Return the stored interface of a release, or the one named "present"."""
-    return facts.decode(read_lists()[name])
+def read() -> facts.Interface:
+    """Return the interface of the last release."""
+    return facts.decode(dict(line.split("\t") for line in PATH.read_text().splitlines()))
 
 
-def write_present(release: str = "") -> int:
-    """Store the working tree's interface, also as that of `release`; return its length."""
+def write() -> int:
+    """Record the working tree's interface as that of the last release; return its length."""
     assert declared.HAS_TORCH, "the list includes mpidl.torch: run make setup-torch"
-    assert release not in NAMES, f"the list of {release} must not change"
     entries = facts.encode(collect())
-    lists = read_lists()
-    del lists[PRESENT]  # it stays the last one
-    if release:
-        lists[release] = entries
-    write_lists(lists | {PRESENT: entries})
+    PATH.write_text("".join(f"{name}\t{entries[name]}\n" for name in sorted(entries)))
     return len(entries)
 
 
-def left_out() -> dict[str, str]:
-    """Beginnings of losses that are none, and why."""
-    found, reason = {}, ""
-    for line in LEFT_OUT.read_text().splitlines():
-        if line.startswith("#"):
-            reason = line.removeprefix("#").strip()
-        elif line:
-            found[line] = reason
-    return found
+def find_differences() -> list[str]:
+    """Return "NAME: WHAT" for everything that may break a program for the last release."""
+    return list(compare(read(), collect()))
 
 
-@cache
-def all_losses(name: str) -> tuple[str, ...]:
-    """Everything that differs from a stored list."""
-    return tuple(compare(read(name), collect()))
+def find_unannounced(differences: Iterable[str], changelog: str) -> list[str]:
+    """Return the differences whose subject the newest section of the changelog does not name."""
+    section = re.split(r"^## ", changelog, flags=re.MULTILINE)[1]
+    named = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`([^`]+)`", section))))
+    return [line for line in differences if not named.issuperset(_subjects(line))]
 
 
-def losses(name: str) -> list[str]:
-    """What the working tree has lost of a stored list."""
-    known = tuple(left_out())
-    # The beginning of a line also matches later losses, so recent lists need the whole line.
-    beginnings = known if NAMES.index(name) < NAMES.index(FIRST_EXACT) else ()
-    lost = (line for line in all_losses(name) if line not in known)
-    return [line for line in lost if not line.startswith(beginnings)]
+def _subjects(difference: str) -> list[str]:
+    """Return the last word of the changed name, and the parameter, member or value, if any."""
+    name, _, what = difference.partition(": ")
+    words = re.findall(r"[\w-]+", name.partition(" [")[0])
+    return words[-1:] + re.findall(r"(?:^|no |parameter |take )'([\w-]+)'", what)

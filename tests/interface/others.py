@@ -1,4 +1,4 @@
-"""Routes, environment variables, exit statuses, extras, and what files are made of."""
+"""Routes, environment variables, exit statuses, and extras."""
 
 from __future__ import annotations
 
@@ -11,22 +11,10 @@ from pathlib import Path
 import mpidl.errors
 import mpidl.serving
 from mpidl.environment import VARIABLES
-from tests.interface.facts import Facts, Interface, look_up, text_of
+from tests.interface.facts import Facts, Interface
 from tests.paths import ROOT
 
 SERVER = Path(mpidl.serving.__path__[0])
-FILES = {  # kind of file -> its version, and the struct whose fields are its keys
-    "manifest.json": ("mpidl.data.schema.manifest:VERSION", "mpidl.data.schema.manifest:Manifest"),
-    "manifest.json field": ("", "mpidl.data.schema.manifest:Field"),
-    "manifest.json shard": ("", "mpidl.data.schema.manifest:Shard"),
-    "checkpoint": ("mpidl.checkpoint:VERSION", "mpidl.checkpoint.file.format:Meta"),
-    "tune.json": ("mpidl.collectives.dispatch:TABLE_VERSION", ""),
-    "sealed file": ("mpidl.security.sealing.format:MAGIC", ""),
-    "encrypted ranks": ("mpidl.security.channel.handshake:VERSION", ""),
-    "token": ("mpidl.security.policy.tokens:TYPE", ""),
-    "signed policy": ("mpidl.security.policy.access:TYPE", ""),
-    "former root": ("mpidl.security.identity.identity:TYPE", ""),
-}
 
 
 def _paths(node: ast.AST) -> list[str]:
@@ -73,15 +61,6 @@ def grpc_calls(path: Path) -> Iterator[tuple[str, Facts]]:
             scope and scope.pop()
 
 
-def stored() -> Iterator[tuple[str, Facts]]:
-    """Versions of files, and the keys of their metadata."""
-    for kind, (version, struct) in FILES.items():
-        if version:
-            yield f"file {kind}", {"version": text_of(look_up(version))}
-        for name in look_up(struct).__struct_fields__ if struct else ():
-            yield f"file {kind}.{name}", {}
-
-
 def collect() -> Interface:
     """All of them."""
     found = dict(http_routes())
@@ -89,7 +68,6 @@ def collect() -> Interface:
         found |= dict(grpc_calls(path))
     for one in VARIABLES:
         found[f"env {one.name}"] = {"default": one.default, "choices": [*one.choices]}
-    found |= dict(stored())
     for name in ("STOPPED", "LOST"):
         found[f"exit {name}"] = {"status": getattr(mpidl.errors, name)}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -5,13 +5,10 @@ from __future__ import annotations
 import ast
 import inspect
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import cache
-from operator import attrgetter
 from typing import Any
 
-from mpidl.compat.names import FormerAttribute
-from mpidl.compat.rows import Call, Value, find
 from tests.interface import declared
 from tests.interface.facts import Facts, Interface, look_up, text_of
 
@@ -39,22 +36,6 @@ def signature(thing: Any) -> Signature | None:
     ]
 
 
-def former_signature(thing: Any) -> Signature | None:
-    """The parameters that a function or class also takes, see `mpidl.compat`."""
-    function = getattr(thing, "__init__", None) if isinstance(thing, type) else thing
-    row = getattr(function, "former", None)
-    if not isinstance(row, Call):
-        return None
-    present = signature(thing) or []
-    if row.by:
-        is_method = "." in function.__qualname__
-        of_class = [one for one in present[:1] if one[0] == "cls"]
-        # without the present function, and the object
-        return of_class + (signature(find(row.by)) or [])[1 + is_method :]
-    former = {new: old for old, new in row.names.items()}
-    return [[former.get(name, name), *rest] for name, *rest in present]
-
-
 def describe(thing: Any) -> Facts:
     """What can be done with a name."""
     if inspect.ismodule(thing):
@@ -80,7 +61,7 @@ def members(kind: type[Any]) -> dict[str, Signature | None]:
     for base in own:
         for name, member in vars(base).items():
             raw = getattr(member, "__func__", member)
-            if not name.startswith("_") and not isinstance(member, FormerAttribute):
+            if not name.startswith("_"):
                 found.setdefault(name, signature(raw) if inspect.isfunction(raw) else None)
     for base in own:  # what only objects have
         for name in (*vars(base).get("__annotations__", {}), *assigned(base)):
@@ -109,25 +90,10 @@ def assigned(kind: type[Any]) -> tuple[str, ...]:
     )
 
 
-def former_member(kind: Any, name: str) -> tuple[bool, list[Signature]]:
-    """Whether objects have an attribute or method under a former name, and how it is called."""
-    held = inspect.getattr_static(kind, name, None)
-    if not isinstance(held, FormerAttribute):
-        return False, []
-    if held.row.by:
-        found = None if isinstance(held.row, Value) else signature(find(held.row.by))
-        return True, [found[1:]] if found else []
-    try:
-        thing: Callable[..., Any] = attrgetter(held.row.new)(kind)
-    except AttributeError:  # of objects only
-        return True, []
-    return True, [one for one in (signature(thing), former_signature(thing)) if one]
-
-
 def collect() -> Interface:
     """Describe the declared names that exist, with their declared members."""
     interface = {}
-    for place in filter(declared.is_importable, sorted(declared.places("names", "deprecated"))):
+    for place in filter(declared.is_importable, sorted(declared.places("documented"))):
         if (value := look_up(place)) is None:
             continue
         facts = describe(value)

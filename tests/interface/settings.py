@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-import tempfile
 import types
 import typing
 from collections.abc import Iterator
@@ -12,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from mpidl.config import load_config
 from tests.interface.facts import Facts, Interface, look_up, text_of
 
 FILES = {  # file and section -> its class
@@ -88,27 +85,6 @@ def keys_of(section: Any, path: str = "", chosen: str = "") -> Iterator[tuple[st
             yield f"{path}{field.name}{chosen}", describe(field, kind)
     for name in registry or ():
         yield from keys_of(registry.options(name), path, f"{chosen} [{path}{key}={name}]")
-
-
-def is_taken(name: str, value: Any) -> bool:
-    """Whether a run configuration may still hold a setting of an earlier release."""
-    if not name.startswith("run.toml "):
-        return False
-    own, *choices = re.findall(r"[^\s\[\]]+", name.removeprefix("run.toml "))
-    lines = ['data.train="x"', *(re.sub("=(.*)", r'="\1"', choice) for choice in choices)]
-    if section := re.fullmatch(r"sync\.(\w+)\.\w+", own):  # options of one strategy, in 0.1.0
-        lines.append(f'sync.strategy="{section[1]}"')
-    if own not in {line.partition("=")[0] for line in lines}:
-        # without a default a section or table of options is meant, which may be empty
-        lines.append(f"{own}={'{}' if value in (None, {}) else json.dumps(value)}")
-    with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
-        file.write("\n".join(lines))
-        file.flush()
-        try:
-            load_config(file.name)
-        except Exception:
-            return False
-    return True
 
 
 def collect() -> Interface:

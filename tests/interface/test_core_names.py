@@ -25,9 +25,9 @@ def test_the_errors_on_the_api_pages_are_public():
     pages = Path(__file__).parents[2].glob("docs/reference/api/*.md")
     named = {name for page in pages for name in re.findall(r"\b[A-Z]\w+Error\b", page.read_text())}
     assert "ConfigError" in named
-    assert not named.difference(dir(builtins), *table("names").values())
+    assert not named.difference(dir(builtins), *table("documented").values())
 
 
 def test_the_optimizers_of_the_settings_are_public():
     for name in optim.OPTIMIZERS:
-        assert optim.OPTIMIZERS[name].__name__ in table("names")["mpidl.optim"]
+        assert optim.OPTIMIZERS[name].__name__ in table("documented")["mpidl.optim"]

@@ -1,4 +1,4 @@
-"""public.toml is complete: it has what releases offered, and what the code and manual offer."""
+"""public.toml is complete: it has what the last release, the code and the manual offer."""
 
 import importlib
 import re
@@ -14,25 +14,25 @@ from tests.paths import ROOT
 pytestmark = pytest.mark.static
 
 HINT = "see tests/interface/public.toml"
-NAMES = set(declared.places("names", "deprecated"))
+NAMES = set(declared.places("documented"))
 
 
 def has_member(cls, name):
     return name in dir(cls) or name in python.members(cls)
 
 
-@pytest.mark.parametrize("release", lists.NAMES)
-def test_everything_that_was_offered_is_declared(release):
+def test_what_the_last_release_offered_is_declared_while_it_exists():
     missing = []
-    for name, offered in lists.read(release).items():
+    for name, offered in lists.read().items():
         kind, _, place = name.partition(" ")
-        if kind == "python" and place not in NAMES:
-            missing.append(place)
-        elif not declared.is_importable(place):
+        if kind != "python" or not declared.is_importable(place):
             continue
-        elif "members" in offered and isinstance(cls := facts.look_up(place), type):
-            undeclared = offered["members"].keys() - declared.members_of(cls)
-            missing += [f"{place}.{member}" for member in undeclared if has_member(cls, member)]
+        value = facts.look_up(place)
+        if value is not None and place not in NAMES:
+            missing.append(place)
+        elif "members" in offered and isinstance(value, type):
+            undeclared = offered["members"].keys() - declared.members_of(value)
+            missing += [f"{place}.{member}" for member in undeclared if has_member(value, member)]
     assert missing == [], HINT
 
 
@@ -57,9 +57,12 @@ def test_each_flag_and_variable_is_either_public_or_internal():
     assert existing == declared.options("options") ^ declared.options("internal"), HINT
 
 
-def test_the_present_list_has_every_public_name():
-    unrecorded = lists.collect().keys() - lists.read(lists.PRESENT).keys()
-    assert unrecorded == set(), "run python -m tests.interface --write"
+def test_internal_settings_are_not_in_the_manual():
+    text = (ROOT / "docs/reference/settings.md").read_text()
+    for setting in declared.internal_settings():
+        key, _, value = setting.partition(".")[2].partition("=")
+        rows = re.findall(rf"^\| `{key}` .*", text, re.MULTILINE)
+        assert not [row for row in rows if not value or f'"{value}"' in row]
 
 
 def test_a_new_attribute_is_not_public(monkeypatch):
@@ -77,26 +80,7 @@ def test_the_manual_and_the_examples_import_only_documented_names():
         for module, names in re.findall(r"^ *from (mpidl[\w.]*) import ([\w, ]+)", text, re.M)
         for name in names.split(",")
     }
-    modules = declared.table("names")
+    modules = declared.table("documented")
     assert len(imported) > 30
     imported -= set(declared.places("documented"))
     assert {name for name in imported if name.replace(":", ".") not in modules} == set()
-
-
-@pytest.mark.filterwarnings("error:.*outdated")
-def test_kept_names_are_not_deprecated():
-    kept = declared.places("kept")
-    assert set(kept).isdisjoint(declared.places("documented", "deprecated"))
-    for place in filter(declared.is_importable, kept):
-        module, name = place.split(":")
-        assert hasattr(importlib.import_module(module), name)
-
-
-def test_a_star_import_binds_no_new_name():
-    """It could replace a name that a program has imported from another library."""
-    released = lists.read("0.10.0")
-    for place in filter(declared.is_importable, declared.places("names")):
-        module, name = place.split(":")
-        # `save_model` finds the built-in layers in this list.
-        if module != "mpidl.nn" and f"python {place}" not in released:
-            assert name not in getattr(importlib.import_module(module), "__all__", ()), place

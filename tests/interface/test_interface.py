@@ -1,4 +1,4 @@
-"""What a release has offered stays: nothing that a list of the public interface has is lost."""
+"""A program for the last release keeps working, unless the changelog has an upgrade step."""
 
 from __future__ import annotations
 
@@ -11,29 +11,26 @@ from pathlib import Path
 
 import pytest
 
-from tests.interface import history, lists
+from tests.interface import lists
 from tests.paths import ROOT
 
-HINT = (
-    "give it back, or let the former name work and warn (mpidl/compat); "
-    "python -m tests.interface shows this list"
-)
-
-
-@pytest.mark.parametrize("name", lists.NAMES)
-@pytest.mark.static
-def test_nothing_public_is_lost(name: str) -> None:
-    lost = lists.losses(name)
-    assert not lost, "\n".join([f"lost since {name}:", *lost, HINT])
+HINT = "restore it, or give it an upgrade step in CHANGELOG.md that names it in backquotes"
 
 
 @pytest.mark.static
-def test_what_is_left_out_has_a_reason_and_is_still_needed() -> None:
-    pytest.importorskip("torch")
-    found = lists.left_out()
-    assert all(found.values())
-    lines = [line for name in lists.NAMES for line in lists.all_losses(name)]
-    assert [start for start in found if not any(line.startswith(start) for line in lines)] == []
+def test_each_difference_from_the_last_release_is_in_the_changelog() -> None:
+    omitted = lists.find_unannounced(lists.find_differences(), lists.CHANGELOG.read_text())
+    assert not omitted, "\n".join([*omitted, HINT])
+
+
+def test_only_the_newest_section_of_the_changelog_announces_a_difference() -> None:
+    changelog = "# Changes\n## 2\nSet `optim.lr`, keep, and call `send()`.\n## 1\n`keep`, `tag`"
+    announced = "toml run.toml optim.lr: is 0.1 by default, was 0.05"
+    omitted = [
+        "toml run.toml checkpoint.keep: gone",
+        "python mpidl.distributed:send: has no parameter 'tag' any more",
+    ]
+    assert lists.find_unannounced([announced, *omitted], changelog) == omitted
 
 
 @pytest.mark.static
@@ -46,14 +43,6 @@ def test_lists_hold_nothing_of_this_machine() -> None:
         assert str(ROOT) not in text
 
 
-def test_a_line_is_stored_once_with_its_releases(tmp_path: Path) -> None:
-    path = tmp_path / "interface.txt"
-    stored = {"1": {"a": "0"}, "2": {"a": "1", "b": "2"}, "3": {"a": "0"}, "4": {"a": "0"}}
-    history.write_lists(stored, path)
-    assert path.read_text() == "1 2 3 4\na\t1 3-4\t0\na\t2\t1\nb\t2\t2\n"
-    assert history.read_lists(path) == stored
-
-
 CHANGES = {  # what is edited in a copy -> the loss that must be noticed
     ("distributed/operations.py", ", tag: int = 0", ""): "distributed:send: .*'tag'",
     (
@@ -63,19 +52,9 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
     ): "train --auto-resume: gone",
     ("config/sections.py", "    keep_every: ", "    keep_all: "): "checkpoint.keep_every: gone",
     ("config/sections.py", "lr: Rate = 0.05", "lr: Rate = 0.1"): r"optim\.lr: .*0\.1",
-    (  # a new field of a base class moves the positional arguments of its subclasses
-        "registry.py",
-        "    options: Section = NoOptions()\n",
-        "    options: Section = NoOptions()\n    inserted: int = 0\n",
-    ): "config:OptimConfig: 'name'.* 3.* 2",
     ("serving/endpoints/http.py", '("load" | "unload") as', '("load") as'): "/unload: gone",
     ("torch/__init__.py", "__all__ = [", "del allreduce\n__all__ = ["): "torch:allreduce: gone",
     ("storage/operation.py", "def load_signer", "def signer"): "Operation: .*'load_signer'",
-    (  # an equal value of another type
-        "nn/runtime.py",
-        '_DEFAULT_WEIGHT = float("1")',
-        '_DEFAULT_WEIGHT = type("Marker", (float,), {})(1)',
-    ): "Runtime: 'sample_weight' is Marker",
     ("errors.py", "STOPPED = 75", "STOPPED = 74"): "exit STOPPED",
     ("environment.py", 'GUARD",\n    "auto"', 'GUARD",\n    "on"'): "env MPIDL_GUARD: is 'on'",
 }

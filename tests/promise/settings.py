@@ -1,7 +1,8 @@
 """The settings that a release has accepted, with a value of each type and each listed word.
 
 An option is tried with every implementation of its section, since the others accept and ignore it.
-To record a release, run this file in an empty directory, with its source tree as PYTHONPATH:
+To record the last release, run this file in an empty directory, with the release's source tree as
+PYTHONPATH:
 
     python -P settings.py RELEASE
 """
@@ -9,7 +10,6 @@ To record a release, run this file in an empty directory, with its source tree a
 import json
 import lzma
 import re
-import runpy
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -41,11 +41,10 @@ def list_values(facts):
     return values if facts.get("default") is None else [facts["default"], *values]
 
 
-def list_cases(release):
+def list_cases():
     """Yield lines with the name of a file and its settings, separated by tabs."""
-    # An import would find the package `tests` of the release's source tree.
-    entries = runpy.run_path(str(HERE.parent / "interface/history.py"))["read_lists"]()[release]
-    rows = (entry for entry in entries.items() if entry[0].startswith("toml "))
+    lines = (HERE.parent / "interface/lists/interface.txt").read_text().splitlines()
+    rows = (line.split("\t") for line in lines if line.startswith("toml "))
     known = {name.removeprefix("toml "): json.loads(facts) for name, facts in rows}
     words = {name.split()[1]: facts.get("words", ()) for name, facts in known.items()}
     for name, facts in known.items():
@@ -84,7 +83,7 @@ def read_accepted(release):
 
 
 if __name__ == "__main__":
-    cases = sorted(set(list_cases(sys.argv[1])))
+    cases = sorted(set(list_cases()))
     accepted = [case for case in cases if find_error(case) is None]
     data = lzma.compress("\n".join(accepted).encode())
     (HERE / f"releases/{sys.argv[1]}-settings.xz").write_bytes(data)

@@ -106,7 +106,7 @@ def imported_by_name() -> frozenset[tuple[str, str]]:
 @cache
 def public() -> frozenset[tuple[str, str]]:
     """Return the module and name of every definition that is declared public."""
-    return frozenset(origin(*place.split(":")) for place in declared.places("names", "deprecated"))
+    return frozenset(origin(*place.split(":")) for place in declared.places("documented"))
 
 
 def ambiguous() -> dict[str, list[Definition]]:

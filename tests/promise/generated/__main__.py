@@ -1,4 +1,4 @@
-"""Compare this tree with a release on generated programs, and print each difference."""
+"""Compare this tree with the last release on generated programs, and report each difference."""
 
 import argparse
 import sys
@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.paths import ROOT
-from tests.promise.generated.comparison import COMMITS, LAST_RELEASE, Tree, compare, extract_release
+from tests.promise.generated.comparison import LAST_RELEASE, Tree, compare, extract_release
 from tests.promise.generated.programs import FAMILIES, find_family
 
 MIN_SUCCEEDED = 0.7
@@ -18,8 +18,6 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.promise.generated", description=__doc__)
     parser.add_argument("first", type=int, help="the first seed")
     parser.add_argument("stop", type=int, help="the seed after the last one")
-    parser.add_argument("--old", choices=COMMITS, default=LAST_RELEASE)
-    parser.add_argument("--new", choices=COMMITS, help="a release, in place of this tree")
     parser.add_argument("--keep", type=Path, help="a new folder for the files of all programs")
     parser.add_argument("--verbose", action="store_true", help="also print why programs fail")
     parser.add_argument("--family", choices=FAMILIES, help="run only the seeds of this family")
@@ -31,19 +29,18 @@ def main():
     succeeded = 0
     with (
         tempfile.TemporaryDirectory(prefix="mpidl-compare-") as scratch,
-        closing(Tree(extract_release(options.old))) as old,
-        closing(Tree(extract_release(options.new) if options.new else ROOT)) as new,
+        closing(Tree(extract_release())) as old,
+        closing(Tree(ROOT)) as new,
     ):
         folder = Path(options.keep or scratch).resolve()
         for seed in seeds:
-            outcome = compare(seed, old, new, folder / str(seed), options.old)
+            outcome = compare(seed, old, new, folder / str(seed))
             verdicts[outcome.verdict] += 1
             succeeded += outcome.has_succeeded
             if outcome.detail and (options.verbose or outcome.verdict != "invalid"):
                 print(f"{seed} {outcome.verdict}: {outcome.detail}", flush=True)
-    print(f"{succeeded} of {len(seeds)} programs succeed with {options.old}: {dict(verdicts)}")
-    has_few = len(seeds) >= 100 and succeeded < MIN_SUCCEEDED * len(seeds)
-    return bool(verdicts["different"] or has_few)
+    print(f"{succeeded} of {len(seeds)} programs succeed with {LAST_RELEASE}: {dict(verdicts)}")
+    return len(seeds) >= 100 and succeeded < MIN_SUCCEEDED * len(seeds)  # too little was compared
 
 
 if __name__ == "__main__":

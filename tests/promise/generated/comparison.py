@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 import tempfile
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir
 from pathlib import Path
@@ -20,41 +19,26 @@ from tests.jobs.pool import Pools
 from tests.paths import ROOT
 from tests.promise.generated.programs import draw_program
 
-COMMITS = {
-    "0.6.0": "804e563e",
-    "0.7.0": "43e04d2c",
-    "0.8.0": "67113670",
-    "0.9.0": "b47ed7de",
-    "0.10.0": "ca45d587",
-    "0.11.0": "9dec4bfe",
-    "0.12.0": "406e8ea7",
-    "0.13.0": "023d46d05",
-}
-LAST_RELEASE = [*COMMITS][-1]
-CORRECTIONS = Path(__file__).with_name("corrections.toml")
-VERDICTS = "different", "corrected", "invalid"
+LAST_RELEASE = "0.14.0"
+LAST_COMMIT = "61d11f2bf"
+VERDICTS = "different", "invalid"
 TOLERANCE = 1e-3  # relative to the largest value of an array
 # Keys of JSON results that hold messages, suggestions, times or storage details
 IGNORED = re.compile(
     r"notes|reading|why|index|layout|slow|plan|.*seconds|.*_per_second|.*bytes.*|memory.*|sha256"
 )
-# The verdicts of 0.8.0 lacked intervals, and its linear classifier was too weak. An entry in
-# corrections.toml would leave all steps after a training uncompared.
-VERDICT_OF_080 = re.compile(
-    r" json.* baselines (verdict|warning|best|metric|scores linear (?!rmse|mae|r2|relative).+)"
-)
 
 
-def extract_release(release):
-    """Return the source tree of a release, which is taken from the git history once."""
-    folder = ROOT / "build" / "releases" / COMMITS[release]
+def extract_release():
+    """Return the source tree of the last release, which is taken from the git history once."""
+    folder = ROOT / "build" / "releases" / LAST_COMMIT
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
         partial = tempfile.mkdtemp(dir=folder.parent)
-        command = "git", "archive", COMMITS[release], "mpidl", "kernels", "mpidl_autoload.py"
+        command = "git", "archive", LAST_COMMIT, "mpidl", "kernels", "mpidl_autoload.py"
         archive = subprocess.run(command, cwd=ROOT, capture_output=True)
         if archive.returncode:
-            raise LookupError(f"the git history lacks {release}: git fetch --unshallow")
+            raise LookupError(f"the git history lacks {LAST_RELEASE}: git fetch --unshallow")
         subprocess.run(["tar", "-x", "-C", partial], input=archive.stdout, check=True)
         compileall.compile_dir(partial, ddir=folder, quiet=1)  # ranks write no bytecode
         Path(partial).rename(folder)
@@ -138,8 +122,6 @@ def find_difference(old, new, name=""):
                 continue
             if key not in new:
                 return f"{name} {key} is missing"
-            if "result" not in old and VERDICT_OF_080.fullmatch(f"{name} {key}"):
-                continue
             if difference := find_difference(value, new[key], f"{name} {key}"):
                 return difference
         return ""
@@ -178,13 +160,12 @@ class Outcome(NamedTuple):
     detail: str = ""
 
 
-def compare(seed, old, new, folder, release=LAST_RELEASE):
+def compare(seed, old, new, folder):
     """Run a program with two trees, each in its own copy of the inputs under `folder`."""
     (folder / "old").mkdir(parents=True)
     with chdir(folder / "old"):
         steps = draw_program(seed)
     shutil.copytree(folder / "old", folder / "new", symlinks=True)
-    program = "\n".join(map(str, steps))
     details = {}  # the first line of each verdict
     is_comparable = True
     for step in steps:
@@ -196,11 +177,7 @@ def compare(seed, old, new, folder, release=LAST_RELEASE):
             if step.has_dependents:
                 break
         elif pending and (difference := describe_change(expected, *pending.result())):
-            detail = f"{step}:{difference}"
-            reason = find_correction(release, program, detail)
-            details.setdefault(
-                "corrected" if reason else "different", f"{detail}\n  {reason}".strip()
-            )
+            details.setdefault("different", f"{step}:{difference}")
             is_comparable = not step.has_dependents  # later differences would follow from it
     verdict = next((name for name in VERDICTS if name in details), "same")
     return Outcome(verdict, "invalid" not in details, details.get(verdict, ""))
@@ -214,12 +191,3 @@ def describe_change(expected, job, actual):
 
 def summarize_error(job):
     return " ".join(job.err[max(job.err.lower().rfind("error"), 0) :].split())[:300]
-
-
-def find_correction(release, program, difference):
-    """Return the reason for a difference from a release, if corrections.toml lists one."""
-    for entry in tomllib.loads(CORRECTIONS.read_text()).get("correction", ()):
-        is_match = re.search(entry["program"], program) and re.search(entry["result"], difference)
-        if is_match and entry["release"] == release:
-            return entry["reason"]
-    return ""

@@ -42,11 +42,6 @@ def test_every_name_of_the_interface_is_on_a_page():
     names = [name.replace(":", ".") for name in declared.places("documented")]
     assert len(names) > 280
     assert [name for name in names if f"### `{name}`" not in text] == []
-    rows = (api_reference.FOLDER / "kept.md").read_text().splitlines()
-    for source in ("kept", "kept_members"):
-        for owner, names in declared.table(source).items():
-            (row,) = (row for row in rows if row.startswith(f"| `{owner.replace(':', '.')}` |"))
-            assert [name for name in names if f"`{name}`" not in row] == []
     assert "#### `Optimizer._update`" in text
 
 

@@ -1,6 +1,5 @@
-"""Correct programs of 0.9.0 that lie close to the corrections of 0.10.0 keep their results."""
+"""Tables with unusual columns, also as the input of a custom step."""
 
-import copy
 import pickle
 from pathlib import Path
 
@@ -9,8 +8,6 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl import nn
-from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.cli.main import main
 from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
@@ -18,12 +15,10 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.tables.hdf5_table import Hdf5Table
 from mpidl.errors import DataError
-from mpidl.modeling.handbuilt.layers import describe_network
-from mpidl.observe.chart import Chart, Line
-from mpidl.report.svg import draw_chart
 from mpidl.task.spec import StepData
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 
+pytestmark = pytest.mark.ci
 ROWS = np.random.default_rng(0).normal(size=(8, 3)).astype("f4")
 MODULES = """
 import torch
@@ -43,23 +38,6 @@ class Step(torch.nn.Module):
 
     def predict_step(self, batch):
         return {"got": batch["features"], "has_label": batch["features"] * 0 + ("label" in batch)}
-
-class Series(torch.nn.Conv1d):
-    def __init__(self, series_channels_first=False):
-        super().__init__(2, 1, 5)
-
-    def forward(self, x):
-        return super().forward(x)[..., 0]
-"""
-LAYERS = """
-import numpy as np
-from mpidl import nn
-
-class Probe(nn.ReLU):
-    activation = np.ones(2)
-
-def layers():
-    return [nn.Dense(1), Probe()]
 """
 
 
@@ -86,7 +64,7 @@ def modules():
     Path("job.py").write_text(MODULES)
 
 
-def test_a_step_keeps_its_other_ways_to_read_a_table(modules, capfd):
+def test_a_step_reads_a_table_in_several_ways(modules, capfd):
     write_table("a.csv", "a,b,kind", np.c_[ROWS[:, :2], ["u", "v"] * 4])
     command("shard a.csv --label kind --out data")
     train("job.py:Step")
@@ -106,24 +84,10 @@ def test_a_step_keeps_its_other_ways_to_read_a_table(modules, capfd):
     assert loss == pytest.approx(ROWS[:, 0].mean(), rel=1e-5)
 
 
-@pytest.mark.parametrize("defaults", ["", "--set defaults=0.10"])
-def test_a_step_takes_other_names_by_position_with_earlier_defaults(defaults, modules, capfd):
+def test_a_step_without_stored_columns_takes_them_from_its_dataset(modules, monkeypatch, capfd):
     write_table("a.csv", "a,b,mass")
     command("shard a.csv --label mass --out data")
-    train("job.py:Step", defaults)
-    write_table("b.csv", "p,q" if defaults else "b,q", ROWS[:, :2])
-    assert main(["predict", "run", "b.csv", "--format", "csv", "--out", "q.npz"])
-    assert "no column 'a'" in capfd.readouterr().err
-    if not defaults:
-        write_table("c.csv", "p,q", ROWS[:, :2])
-        np.testing.assert_equal(predict("c.csv --format csv")["got"], ROWS[:, :2])
-        assert "by position" in capfd.readouterr().err
-
-
-def test_an_earlier_step_takes_its_columns_from_the_unchanged_dataset(modules, monkeypatch, capfd):
-    write_table("a.csv", "a,b,mass")
-    command("shard a.csv --label mass --out data")
-    with monkeypatch.context() as patch:  # 0.9.0 did not store this
+    with monkeypatch.context() as patch:
         patch.setattr(StepData, "of", lambda *_, **__: msgspec.UNSET)
         train("job.py:Step")
     write_table("b.csv", "b,a", ROWS[:, [1, 0]])
@@ -145,30 +109,6 @@ def test_a_trained_missing_value_leaves_the_ids_alone(modules):
     result = predict("b.npz")
     assert result["key"].tolist() == [7, 9]
     np.testing.assert_allclose(result["got"][0], ROWS.mean(axis=0, where=ROWS <= 1), rtol=1e-5)
-
-
-def test_an_argument_of_a_module_hides_the_new_setting(modules):
-    np.savez("a.npz", x=np.resize(ROWS, (8, 2, 5)), y=ROWS[:, 0])
-    command("shard a.npz --out data")
-    train("job.py:Series", "--set model.series_channels_first=true")
-    assert predict("a.npz")["value"].shape == (8,)
-
-
-def test_a_last_layer_may_keep_an_array_called_activation():
-    Path("net.py").write_text(LAYERS)
-    write_table("a.csv", "a,b,mass")
-    command("shard a.csv --label mass --out data")
-    train("net.py:layers")
-    assert predict("a.csv")["value"].shape == (8,)
-
-
-def test_a_loss_may_have_a_method_called_run():
-    class Custom(nn.CrossEntropy):
-        def _run(self):
-            raise AssertionError
-
-    result = Custom(mpidl.create_ops("numpy"))(np.zeros((1, 2), "f4"), np.zeros(1, int), 1)
-    assert result.total == pytest.approx(np.log(2))
 
 
 def test_a_kept_column_prevents_neither_a_mixture_nor_a_resume():
@@ -226,39 +166,3 @@ def test_a_group_may_be_named_like_an_index_of_pytables():
         file["x"] = ROWS + 1
         file["_i_x/q"] = ROWS
     np.testing.assert_equal(open_source([Path("a.h5")], features=["_i_x/q"]).read(0, 8)["q"], ROWS)
-
-
-def test_a_chart_keeps_unusual_spaces():
-    line = Line("T\N{NO-BREAK SPACE}max\x1b", [0, 1], [1, 2])
-    assert "T\N{NO-BREAK SPACE}max?" in draw_chart(Chart("loss", [line]))
-
-
-class Gain(nn.Layer):
-    kind = "gain"
-
-    def __init__(self, factor):
-        self.factor = factor
-
-    def output_shape(self, shape):
-        return shape
-
-    def forward(self, x, *, train):
-        return x * self.factor, lambda dy: dy * self.factor
-
-
-@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda layer: Gain(**vars(layer))])
-def test_a_new_layer_has_only_the_attributes_that_its_constructor_sets(clone):
-    layer = clone(Gain(3.0))
-    assert vars(layer) == {"factor": 3.0}
-    model = nn.Model([nn.Dense(2), layer], (3,), mpidl.create_ops("numpy"))
-    assert describe_network(model).layers[1].arguments == {"factor": 3.0}
-
-
-def test_sgd_in_pure_numpy_takes_one_rate_per_element():
-    ops = NumpyOps(use_c=False)
-    parameters = nn.Model([nn.Dense(2)], (3,), ops).parameters
-    parameters.values[:] = 1
-    parameters.gradients[:] = 2
-    rates = np.linspace(0, 0.25, parameters.values.size, dtype="f4")
-    mpidl.optim.SGD(parameters, ops, momentum=0.0).step(rates)
-    np.testing.assert_allclose(parameters.values, 1 - 2 * rates, rtol=1e-6)

@@ -1,4 +1,4 @@
-"""Programs that a later release broke. If both were right, a warning names the option."""
+"""Files and folders whose names or layout could mislead the commands."""
 
 import json
 import os
@@ -8,8 +8,6 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.config import build_config
-from mpidl.config.plan import RunPlan
 from mpidl.data.prepare import inspection
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources import hdf5_discovery
@@ -19,8 +17,7 @@ from tests.support.data.planned import make_runner, read_dataset, write_arrays
 from tests.support.raising import raises
 
 run = pytest.fixture(make_runner, name="run")
-COMPAT = pytest.mark.parametrize("compat", ["", "0.6.0", "0.7.0"])
-REMEDY = "MPIDL_COMPAT=0.6.0"
+pytestmark = pytest.mark.ci
 MODULES = """
 import torch
 
@@ -37,15 +34,6 @@ class Step(torch.nn.Linear):
 class Strict(Step):
     def predict_step(self, batch):
         return {"count": (lambda x, y: y)(**batch)}
-
-class Shaped(torch.nn.Linear):
-    def __init__(self, shape=()):
-        super().__init__(1, 2)
-        self.shape = tuple(shape)
-
-    def forward(self, x):
-        assert self.shape in ((), x.shape[1:])
-        return super().forward(x.flatten(1)[:, :1])
 """
 
 
@@ -185,77 +173,16 @@ def test_predictions_with_dates_can_be_sharded(run):
 
 
 @pytest.mark.core
-@COMPAT
-def test_frames_of_samples_with_a_time_axis(run, compat, monkeypatch):
-    monkeypatch.setenv("MPIDL_COMPAT", compat)
+def test_frames_of_samples_with_a_time_axis(run):
     np.savez("a", x=normal(10, 6, 2), y=np.arange(10) % 2)
-    output = run("shard a.npz --axes sample,time,channel --frames 3 --out data")
-    assert (REMEDY in output) == (not compat)
-    assert read_dataset("data")["x"].shape == ((8, 3, 6, 2) if compat == "0.6.0" else (40, 3, 2))
+    run("shard a.npz --axes sample,time,channel --frames 3 --out data")
+    assert read_dataset("data")["x"].shape == (40, 3, 2)
 
 
-@COMPAT
-def test_the_plateau_schedule_with_validations_within_epochs(run, compat, monkeypatch):
-    monkeypatch.setenv("MPIDL_COMPAT", compat)
-    np.savez("a", x=normal(32, 4), y=np.arange(32) % 2)
-    run("shard a.npz --out data")
-    Path("run.toml").write_text("""
-        data = {train = "data", validation = "data"}
-        model = {name = "mlp", hidden = [4]}
-        optim = {lr = 1e-3, schedule = "plateau", plateau = {patience=0, factor=0.5, threshold=0.9}}
-        train = {epochs = 3, global_batch = 16, validate_every = 1, log_every = 1, output = "run"}
-    """)
-    assert (REMEDY in run("train run.toml")) == (not compat)
-    records = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
-    rate = [record["lr"] for record in records if record["kind"] == "step"][-1]
-    assert rate == pytest.approx(1e-3 / (2 if compat == "0.6.0" else 16))
-    assert REMEDY not in run("train run.toml --overwrite --set defaults=0.8")
-
-
-@pytest.mark.core
-@COMPAT
-def test_micro_batches_that_the_ranks_do_not_divide(compat, monkeypatch):
-    monkeypatch.setenv("MPIDL_COMPAT", compat)
-
-    def count_passes(**train):
-        config = build_config({"data": {"train": "a"}, "train": train}, "test")
-        return RunPlan(config, 10, 3).passes
-
-    assert count_passes(micro_batches=4) == (1 if compat == "0.6.0" else 2)
-    assert count_passes(micro_batches=4, round_micro_batches=True) == 2
-
-
-@COMPAT
-def test_fit_with_one_hot_labels(run, compat, monkeypatch, capsys):
+def test_fit_with_one_hot_labels_predicts_classes(run):
     write_arrays("a.h5", {"x": normal(24, 4), "y": np.eye(3, dtype="f4")[np.arange(24) % 3]})
     run("index a.h5 --feature x --label y --out data")
-    monkeypatch.setenv("MPIDL_COMPAT", compat)
-    fitted = mpidl.fit("data", epochs=1, verbose=False)
-    assert (REMEDY in capsys.readouterr().err) == (not compat)
-    assert fitted.predict(normal(5, 4)).shape == ((5, 3) if compat == "0.6.0" else (5,))
-
-
-@pytest.mark.parametrize(
-    ("compat", "shape", "has_layout", "warns"),
-    [
-        ("", (), True, True),
-        ("", (15, 6, 8), True, True),
-        ("", (3, 5, 6, 8), False, False),
-        ("0.6.0", (), False, False),
-    ],
-)
-def test_fit_gives_a_module_the_layout_that_it_accepts(
-    run, compat, shape, has_layout, warns, monkeypatch, capsys
-):
-    pytest.importorskip("torch")
-    Path("net.py").write_text(MODULES)
-    np.savez("a", x=normal(16, 5, 6, 8, 3), y=np.arange(16) % 2)
-    run("shard a.npz --axes sample,time,y,x,channel --out data")
-    monkeypatch.setenv("MPIDL_COMPAT", compat)
-    model = {"name": "net.py:Shaped", "shape": shape}
-    fitted = mpidl.fit("data", model=model, epochs=1, verbose=False)
-    assert (fitted.settings["data"].get("layout") == "axes") == has_layout
-    assert (REMEDY in capsys.readouterr().err) == warns
+    assert mpidl.fit("data", epochs=1, verbose=False).predict(normal(5, 4)).shape == (5,)
 
 
 @pytest.mark.parametrize("wrap", [np.array, dict.fromkeys, iter, set])
