@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 PAGE = "docs/evidence/tables.md"
-NEW = "the `defaults` of `init`"
 Cells = dict[str, str]
 
 
@@ -60,19 +59,17 @@ def divide(dividends: list[float], divisors: list[float]) -> list[float]:
 
 
 def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
-    modules, earlier = tables["module-step"], 'speedup with `"0.11"`'
+    modules = tables["module-step"]
     dense = select(modules, "speedup", "speedup if PyTorch may compile", without="hogwild")
-    dense_earlier = select(modules, earlier, without="hogwild")
     sparse = select(modules, "speedup", only="hogwild")
     sparse += select(tables["sparse"], "speedup (range)", only="hogwild")
-    sparse_earlier = select(modules, earlier, only="hogwild")
     built_in = select(tables["train-step"], "speedup")
     small = select(tables["surrogates"], "speedup over PyTorch", only="step.*float32")
     exported = select(tables["solver-calls"], "speedup", only="-O2")
     return [
-        Claim("training a PyTorch module", "pytorch-modules", "DDP", dense, NEW, dense_earlier),
-        Claim("a built-in model", "built-in-models", "DDP", built_in, NEW),
-        Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse, NEW, sparse_earlier),
+        Claim("training a PyTorch module", "pytorch-modules", "DDP", dense),
+        Claim("a built-in model", "built-in-models", "DDP", built_in),
+        Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse),
         Claim("small float32 surrogates", "scientists-models", "PyTorch", small),
         Claim("calling an exported MLP", "calls-from-a-solver", "ONNX Runtime", exported),
     ]

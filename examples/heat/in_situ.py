@@ -89,7 +89,7 @@ def main() -> int:
     parser.add_argument("--memory", type=int, default=1000, help="samples that a rank keeps")
     args = parser.parse_args()
 
-    fleet.init(defaults="0.14")  # to train on a subset of the ranks, add comm=part
+    fleet.init()  # to train on a subset of the ranks, add comm=part
     memory, first = Memory(args.memory, np.random.default_rng(fleet.worker_index())), 0
     model = Model(build_layers("mlp", (2,), POINTS, {"hidden": (64, 64)}), (2,), fleet.create_ops())
     loss = MSELoss(model.ops)

@@ -31,7 +31,6 @@ def main() -> None:
         model={"name": "lstm", "units": 32},
         epochs=args.epochs,
         batch_size=32,
-        defaults="0.14",
         optim={"name": "adam", "lr": 0.005, "clip_norm": 1.0, "warmup_epochs": 1},
     )
     run.plot()

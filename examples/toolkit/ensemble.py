@@ -25,7 +25,6 @@ run = mpidl.fit(
     comm=part,
     output=f"runs/member-{member}",
     resume=True,
-    defaults="0.14",
     verbose=False,
 )
 parameters = np.array([[0.5, 0.5]], np.float32)

@@ -24,7 +24,6 @@ from mpidl.errors import CheckpointError, MpidlError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, name_loss
 from mpidl.modeling.inputs import choose_task
-from mpidl.models.defaults import shorten
 from mpidl.nn import Loss, Model
 from mpidl.optim import OPTIMIZERS, SGD, Optimizer, RunState, Stateful
 from mpidl.options import Place
@@ -185,7 +184,6 @@ class LoopCheckpoints:
         # The fields of a normalization replace those that a loss implies.
         loss = None if self.describer.normalization else self.describer.loss
         config, inputs = describe_loop(self.model, loss, self.arrays.optimizer, self.sync)
-        config["model"] = shorten(config["model"])
         origins = (self._origin,) if self.context.is_root else ()
         meta = self.arrays.describe(config, step, inputs=inputs, origins=origins)
         if self.context.is_root:  # only its metadata is written

@@ -9,15 +9,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
-
 # By model: the options that a file may omit, with the values that it then means
 ADDED: Mapping[str, Mapping[str, Any]] = {
     "fno": {"coordinates": False, "stencil": 1, "pad_mode": "zeros"},
     "gpt": {"context": 0, "eos_token_id": ()},
-    CAUSAL_LM: {"legacy_loss": True, "recompute": False, "padding_free": False},
-    CLASSIFIER: {"recompute": False},
-    IMAGE_CLASSIFIER: {"recompute": False},
+    "mpidl.finetune.modules:CausalLM": {
+        "legacy_loss": True,
+        "recompute": False,
+        "padding_free": False,
+    },
+    "mpidl.finetune.modules:Classifier": {"recompute": False},
+    "mpidl.finetune.modules:ImageClassifier": {"recompute": False},
 }
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mpidl.migrations.model_options_14 import ADDED
 from mpidl.usercode.code import CAUSAL_LM
 
 # The functions keep their own defaults, because the weights that a custom loop has saved depend on
@@ -19,16 +18,6 @@ BEGUN: Mapping[str, Mapping[str, Any]] = {
 def add_new_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
     """Return the [model] section with the defaults for new runs filled in."""
     return {**BEGUN.get(str(model.get("name")), {}), **model}
-
-
-def shorten(model: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the [model] section for saving, omitting options that have their legacy defaults."""
-    added = ADDED.get(str(model.get("name")), {})
-    return {
-        key: value
-        for key, value in model.items()
-        if key not in added or as_option(value) != added[key]
-    }
 
 
 def as_option(value: Any) -> Any:

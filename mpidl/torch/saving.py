@@ -29,7 +29,6 @@ from mpidl.modeling.model_source import name_model
 from mpidl.modeling.module_search import InterfaceSearch
 from mpidl.modeling.preprocessing_notes import doubt_logits
 from mpidl.modeling.python_state import describe_module_call, python_state_of
-from mpidl.models.defaults import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
@@ -308,5 +307,5 @@ def _write(path: Path, saved: _Saved, context: job.Context) -> None:
         if code.path.resolve().is_relative_to(Path(_staging_folder().name).resolve()):
             name = f"{os.path.relpath(folder / code.path.name)}:{code.attribute}"
         tree["model"] |= {"name": name, "code": find_code(name, "", "model.name").sha256}
-    meta = msgspec.structs.replace(saved.meta, config=tree | {"model": shorten(tree["model"])})
+    meta = msgspec.structs.replace(saved.meta, config=tree)
     ckpt.save_file(path, meta, saved.buffers, context, state=saved.state)

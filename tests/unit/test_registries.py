@@ -121,7 +121,8 @@ def test_everything_that_is_exported_exists_and_the_other_way_round() -> None:
             assert hasattr(module, name), f"{module.__name__}.{name}"
         if module.__file__ is not None and module.__file__.endswith("__init__.py"):
             hidden = imported(Path(module.__file__)) - set(names)
-            hidden -= set(declared.table("documented").get(module.__name__, ()))  # not for `import *`
+            public = declared.table("documented").get(module.__name__, ())
+            hidden -= set(public)  # not for `import *`
             assert not hidden, f"{module.__name__} imports {hidden} for nobody"
 
 

@@ -16,7 +16,6 @@ from mpidl.inference.export.preprocessing import describe_preprocessing, list_ou
 from mpidl.inference.export.ranges import read_training_range
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
-from mpidl.models.defaults import shorten
 from mpidl.models.weights import check_weights, save_tensors
 from mpidl.models.weights.module import find_converted, find_module_source, refresh_module
 from mpidl.models.weights.safetensors import collect_weights
@@ -118,7 +117,7 @@ class Safetensors(Exporter):
                 remedy="omit the option",
             )
         _note_outer_parts(predictor, has_module=has_module)
-        about = {"model": json.dumps(shorten(settings)), **describe_preprocessing(predictor)}
+        about = {"model": json.dumps(settings), **describe_preprocessing(predictor)}
         about |= read_training_range(predictor).to_metadata()
         if self.names == "module":
             tensors = collect_state_dict(predictor.model)

@@ -78,7 +78,6 @@ def train_mpidl(strategy: str, net: Factors, pairs: Tensor, ratings: Tensor) -> 
         test=None,
         verbose=False,
         sync={"strategy": strategy},
-        defaults="0.14",
         optim={"name": "sgd", "lr": RATE, "momentum": 0, "weight_decay": 0, "nesterov": False},
     )
 

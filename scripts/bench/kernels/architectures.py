@@ -3,7 +3,7 @@
     python scripts/bench/kernels/architectures.py train|infer [MODEL]... [--threads 1 2]
 
 mpidl converts each module with `from_torch`. It trains with the step of `mpidl train` in one
-pass, as under today's defaults and as in PyTorch. See `families.py` for the method.
+pass, as PyTorch does. See `families.py` for the method.
 
 To limit mpidl and PyTorch to AVX2, set MPIDL_CPU_LEVEL=v3, ATEN_CPU_CAPABILITY=avx2,
 ONEDNN_MAX_CPU_ISA=AVX2 and MKL_ENABLE_INSTRUCTIONS=AVX2.
@@ -25,12 +25,10 @@ from families import LR, Contest, Step, as_tensor, choose_fastest, measure
 from known_models import ARCHITECTURES
 
 from mpidl.comm.context import init
-from mpidl.config.sections import TrainConfig
 from mpidl.nn import CrossEntropy
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.observe.table import markdown_table
 from mpidl.optim import Adam
-from mpidl.options.unset import Unset
 from mpidl.sync import AllReduce
 from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, TrainingStep
 
@@ -41,23 +39,19 @@ def training_step(contest: Contest) -> Step:
     """Return a function that runs one `TrainingStep` with default settings."""
     model = contest.model
     context = init()
-    count = TrainConfig().micro_batches
-    if count is Unset.MICRO_BATCHES:  # today's defaults then make one pass
-        count = 1
     strategy = AllReduce(model.parameters, context)
     optimizer = Adam(model.parameters, model.ops)
-    options = StepOptions(micro_batches=count, graphs="auto")
+    options = StepOptions(micro_batches=1, graphs="auto")
     training = TrainingStep(model, CrossEntropy(model.ops), strategy, optimizer, context, options)
     strategy.start()
     samples = len(contest.x)
-    x = contest.x[: samples // count].copy()
-    y = contest.y[: samples // count].copy()
+    x = contest.x.copy()
+    y = contest.y.copy()
 
     def stage() -> Iterator[MicroBatch]:
-        for first in range(0, samples, len(x)):
-            x[...] = contest.x[first : first + len(x)]
-            y[...] = contest.y[first : first + len(x)]
-            yield x, y
+        x[...] = contest.x
+        y[...] = contest.y
+        yield x, y
 
     return lambda: training.run(iter([StepBatch(stage(), samples, samples)]), LR).loss / samples
 

@@ -28,7 +28,6 @@ from ticks import COUNT, PID, SAMPLES, TIMES, open_cells
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[2] / "examples"
-NEWEST, EARLIER = "0.14", "0.11"
 COLUMNS = (
     "model",
     "samples per rank",
@@ -37,7 +36,6 @@ COLUMNS = (
     "speedup",
     "range",
     "speedup if PyTorch may compile",
-    f'speedup with `"{EARLIER}"`',
     "limit",
 )
 
@@ -45,13 +43,13 @@ COLUMNS = (
 class TrainingJob:
     """`mpidl train`, whose ranks run only during their turns."""
 
-    def __init__(self, name: str, defaults: str, seconds: float) -> None:
+    def __init__(self, name: str, seconds: float) -> None:
         self._samples = ROWS[name].samples
         self._seconds = seconds
-        self._output = f"{name}-{defaults}"
+        self._output = f"{name}-run"
         self._cells = [open_cells(self._output, rank) for rank in range(RANKS)]
         settings = Path(f"{self._output}.toml")
-        settings.write_text(f'defaults = "{defaults}"\n{ROWS[name].format_settings()}\n')
+        settings.write_text(f"{ROWS[name].format_settings()}\n")
         command = f"mpirun -n {RANKS} mpidl train {settings} --set train.output={self._output}"
         variables = os.environ | {"TICKS": str(Path(self._output).resolve())}
         with open(f"{self._output}.log", "w") as log:
@@ -120,11 +118,9 @@ def measure(
     for variant in list_variants(ROWS[name], compiles=not args.eager):
         steps = max(2, round(args.seconds / time_peer(peer, name, variant, 3)))
         turns[variant] = partial(time_peer, peer, name, variant, steps)
-    with contextlib.ExitStack() as stack:
-        for defaults in NEWEST, EARLIER:
-            job = stack.enter_context(contextlib.closing(TrainingJob(name, defaults, args.seconds)))
-            job.warm_up()
-            turns[defaults] = job.take_turn
+    with contextlib.closing(TrainingJob(name, args.seconds)) as job:
+        job.warm_up()
+        turns["mpidl"] = job.take_turn
         times: dict[str, list[float]] = {label: [] for label in turns}
         for number in range(args.rounds):
             for label in reversed(turns) if number % 2 else turns:
@@ -142,16 +138,15 @@ def summarize(name: str, times: dict[str, list[float]]) -> list[str]:
             return ""
         return f"{median(fastest(baseline)) / median(fastest(mode)):.2f}"
 
-    ratios = np.divide(fastest("eager"), times[NEWEST])
+    ratios = np.divide(fastest("eager"), times["mpidl"])
     return [
         name,
         str(ROWS[name].samples),
         f"{1e3 * median(fastest('eager')):.2f}",
-        f"{1e3 * median(times[NEWEST]):.2f}",
-        speedup(NEWEST, "eager"),
+        f"{1e3 * median(times['mpidl']):.2f}",
+        speedup("mpidl", "eager"),
         f"{min(ratios):.2f} to {max(ratios):.2f}",
-        min(speedup(NEWEST, "eager"), speedup(NEWEST, "compile"), key=lambda s: float(s or 0)),
-        speedup(EARLIER, "eager"),
+        min(speedup("mpidl", "eager"), speedup("mpidl", "compile"), key=lambda s: float(s or 0)),
         speedup("alone", "eager"),
     ]
 

@@ -37,7 +37,7 @@ for epoch in range(3):
 dist.barrier()
 dist.destroy_process_group()
 """
-RUN = """defaults = "0.9"
+RUN = """\
 data = {train = "data/train", validation = "data/test"}
 model = {name = "tiny.py:Net"}
 optim = {name = "adam"}

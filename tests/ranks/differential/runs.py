@@ -96,7 +96,6 @@ def _settings(recipe, dataset, output):
     if recipe.overlap != "off":  # tiny buckets are sent while the backward pass continues
         sync |= {"bucket_mib": 5e-5} | ({} if recipe.zero else {"overlap": recipe.overlap})
     return {
-        "defaults": "0.14",
         "data": data | ({"validation": dataset} if recipe.evaluates else {}),
         "model": model | {"frozen": ["*stem*"] if recipe.freezing == "always" else []},
         "loss": {} if recipe.loss == "mse" else {"name": f"{losses.__file__}:{recipe.loss}"},

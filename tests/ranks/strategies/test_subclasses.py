@@ -9,6 +9,7 @@ from mpidl.collectives import all_reduce
 from mpidl.config import build_config
 from mpidl.data import ShardWriter
 from mpidl.models import build_layers
+from tests.support.training.shared_path import shared_path  # noqa: F401
 
 pytestmark = pytest.mark.mpi
 STEPS, RATE = 4, 0.1
@@ -197,14 +198,14 @@ class NamedPredictor(mpidl.Predictor):
 
 
 @pytest.mark.ci
-def test_a_trainer_and_a_predictor_may_be_subclassed(context, folder):
+def test_a_trainer_and_a_predictor_may_be_subclassed(context, shared_path):
     x, y = draw_batch(0, [context.rank, 7, 8])
-    with ShardWriter(folder / "data", labels="y", comm=context) as writer:
+    with ShardWriter(shared_path / "data", labels="y", comm=context) as writer:
         writer.append(x=x, y=y)
     settings = {
-        "data": {"train": str(folder / "data")},
+        "data": {"train": str(shared_path / "data")},
         "model": {"name": "mlp", "hidden": [6]},
-        "train": {"epochs": 3, "global_batch": 16, "output": str(folder / "run")},
+        "train": {"epochs": 3, "global_batch": 16, "output": str(shared_path / "run")},
     }
     trainer = ShortTrainer(build_config(settings, "test"), context, observers=[])
     try:
@@ -212,5 +213,5 @@ def test_a_trainer_and_a_predictor_may_be_subclassed(context, folder):
         assert trainer.run().steps == 2
     finally:
         trainer.close()
-    plain, named = (kind(folder / "run") for kind in (mpidl.Predictor, NamedPredictor))
+    plain, named = (kind(shared_path / "run") for kind in (mpidl.Predictor, NamedPredictor))
     np.testing.assert_equal(named.predict({"x": x}), plain.predict({"x": x}))

@@ -1,4 +1,4 @@
-"""A net that a release began, which knew fewer options, stays what it was."""
+"""A model keeps the options with which its weights were trained."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.inference.predict import Predictor
 from mpidl.log import route_messages
+from mpidl.models.weights.formats import OwnFormat
 from mpidl.train.state.kept_choices import follow_checkpoint
 from mpidl.train.trainer import Trainer
 
@@ -50,11 +51,9 @@ def train(config: Config, context: Any, **how: Any) -> None:
     trainer.close()
 
 
-def test_a_run_of_an_earlier_release_goes_on_with_its_net(folder: Path, context: Any) -> None:
-    """Its checkpoints do not have the option; this one leaves it out where it is as it was."""
+def test_a_resumed_run_keeps_the_options_of_its_model(folder: Path, context: Any) -> None:
     train(read(folder, 2, ", coordinates = false"), context)
     (saved,) = ckpt.list_checkpoints(folder / "run" / "checkpoints")
-    assert b"coordinates" not in saved.read_bytes()
     assert Predictor(folder / "run", context).model.layers[0].kind == "conv1d"
     said: list[str] = []
     with route_messages(said.append):
@@ -67,6 +66,12 @@ def test_a_run_of_an_earlier_release_goes_on_with_its_net(folder: Path, context:
     from_weights = read(folder, 4, f', weights = "{saved}"')
     with route_messages(said.append):
         assert not asdict(follow_checkpoint(from_weights, context).model.options)["coordinates"]
+
+
+def test_a_weights_file_that_omits_an_option_means_the_model_without_it() -> None:
+    omitted = OwnFormat.model({}, {"model": '{"name": "fno"}'})
+    given = OwnFormat.model({}, {"model": '{"name": "fno", "coordinates": true}'})
+    assert (omitted["coordinates"], given["coordinates"]) == (False, True)
 
 
 def test_parts_of_samples_have_no_coordinates(folder: Path) -> None:
