@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from mpidl.backend import Ops
-from mpidl.compat import with_former_arguments
 from mpidl.nn import Layer, Loss, Model
 
 Vector = NDArray[np.float64]
@@ -21,7 +20,6 @@ class GradientError(AssertionError):
     """A gradient does not agree with finite differences."""
 
 
-@with_former_arguments
 def check_gradients(
     layers: Layer | Sequence[Layer] | Loss,
     shape: tuple[int, ...],

@@ -11,7 +11,6 @@ from mpidl.checkpoint.file.loader import Streamed, load_newest, load_snapshot
 from mpidl.checkpoint.retention import list_checkpoints, retain, set_aside_later
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm.context import Context
-from mpidl.compat import differences
 from mpidl.data.admission import DataAccess
 from mpidl.files.outages import (
     retrying,
@@ -80,11 +79,8 @@ def can_restore(folder: Path) -> bool:
 @retrying
 def keep_unrestored(folder: Path, step: int) -> None:
     """Rename the checkpoints that a loop would overwrite by saving `step` without a restore."""
-    if differences.UNRESTORED_COMMITS.is_restored:
-        return
     with route_messages(logger.notice):
-        if set_aside_later(folder, folder, step - 1):
-            differences.UNRESTORED_COMMITS.warn(str(folder))
+        set_aside_later(folder, folder, step - 1)
 
 
 def check_folder_identity(folder: Path, context: Context, *, will_train: bool) -> None:

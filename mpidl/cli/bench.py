@@ -16,13 +16,10 @@ from mpidl.cli.command import NOTHING, Command, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, write_file
-from mpidl.log import logger
 from mpidl.options import LARGEST, Rate
 
 if TYPE_CHECKING:
     from mpidl.collectives import Group
-
-GLOO = "gloo"  # PyTorch's backend, which release 0.1.0 also benchmarked
 
 
 class BenchCommand(Command, frozen=True):
@@ -103,12 +100,6 @@ def _collectives(args: BenchCommand, context: Context, group: Group) -> dict[str
     if args.plot:
         context.on_root(partial(check_plot, args.plot), "checking --plot")
     names = [name for name in (args.algorithms or "").split(",") if name]
-    if GLOO in names:
-        names.remove(GLOO)
-        if context.is_root:
-            logger.notice(
-                f"{GLOO} is skipped: benchmark it with scripts/bench/collectives/all_reduce.py"
-            )
     with context.fail_together("choosing algorithms"):
         bench.check_names(names, "--algorithms")
     results = bench.compare(

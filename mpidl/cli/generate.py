@@ -26,7 +26,6 @@ from mpidl.cli.batch import ErrorFile, Overwrite, Restart, describe_code, run_jo
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.cli.model_flags import LanguageModelFlags
 from mpidl.comm.context import Context, init
-from mpidl.compat import differences
 from mpidl.errors import DataError, MpidlError
 from mpidl.inference.results.output import SUFFIXES
 from mpidl.options import Positive
@@ -127,7 +126,7 @@ class _Generation:
             read = partial(read_prompt_lines, paths[0], options.get("encoding", ""))
             return list(context.on_root(read, f"reading {paths[0]}", list[str]))
 
-        prompts = read_lines() if paths and differences.PROMPT_LINES.is_restored else args.prompt
+        prompts = args.prompt
         if paths and not prompts:
             try:
                 files = resources.enter_context(

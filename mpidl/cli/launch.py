@@ -250,7 +250,6 @@ class LaunchCommand(Command, frozen=True):
         run_dir: The run directory, which all nodes must share. A directory that was used before
             makes this a restart (default: a new one in mpidl-runs).
         job_notes: For the job scripts of mpidl submit: the path prefix of the status files.
-        job_notice: For the job scripts of 0.5.0: seconds from the warning to the time limit.
     """
 
     ACCESS = NOTHING
@@ -280,7 +279,6 @@ class LaunchCommand(Command, frozen=True):
     existing: ExistingCheckpoints = ExistingCheckpoints()
     logs: LogOptions = LogOptions()
     job_notes: Annotated[str, Flag(metavar="PATH")] = ""
-    job_notice: Annotated[int, Flag(read=whole(0), metavar="SECONDS")] = 0
 
     @classmethod
     def split_arguments(
@@ -410,7 +408,6 @@ class LaunchCommand(Command, frozen=True):
             self.restart.checkpoints,
             self.restart.restart_args,
             self.job_notes,
-            self.job_notice,
             resume=self.existing.resume,
             overwrite=self.existing.overwrite,
             logs=LogSettings(**msgspec.structs.asdict(self.logs)),

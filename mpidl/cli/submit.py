@@ -229,7 +229,6 @@ def _load_profile(args: SubmitCommand) -> ClusterProfile:
 def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
     """Raise the job's error about checkpoints of an unknown run now, before it waits in a queue."""
     from mpidl.cluster.program import words_of
-    from mpidl.launch.files.rules import resolve_rules
     from mpidl.launch.files.runs import find_earlier_run
     from mpidl.launch.settings import ScriptLaunch
 
@@ -246,7 +245,7 @@ def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
             overwrite=args.existing.overwrite,
             is_run_named=bool(args.run_dir),
         )
-        if checkpoints := find_earlier_run(launch, resolve_rules(launch)).checkpoints:
+        if checkpoints := find_earlier_run(launch).checkpoints:
             logger.info(f"the job continues the run that has written {checkpoints[-1].path}")
 
 

@@ -27,7 +27,6 @@ from mpidl.collectives.api import (
 from mpidl.collectives.group import Group, get_group
 from mpidl.collectives.rows import all_gather_rows as all_gather_rows
 from mpidl.collectives.schedule import Exchange
-from mpidl.compat import provide_former_names
 
 __all__ = [
     "Exchange",
@@ -47,5 +46,3 @@ __all__ = [
     "scatter",
     "send",
 ]
-
-provide_former_names(__name__)

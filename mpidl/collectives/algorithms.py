@@ -25,7 +25,6 @@ from mpidl.collectives.schedule import (
     block_ranges,
     pair_ranges,
 )
-from mpidl.compat.names import provide_former_submodules
 from mpidl.registry import Registry
 
 
@@ -331,5 +330,3 @@ ALL_GATHER: Registry[Algorithm] = Registry(
         "bruck": "mpidl.collectives.algorithms:bruck",
     },
 )
-
-provide_former_submodules(__name__)

@@ -34,7 +34,6 @@ from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS, is_protected
 from mpidl.comm.rendezvous import barrier_at_start
 from mpidl.comm.reservation import find_reservation, reserve_group
-from mpidl.compat import with_former_names
 from mpidl.environment import CHANNEL, SECURITY, THREAD_LEVEL
 from mpidl.errors import (
     ConfigError,
@@ -108,7 +107,6 @@ _joined: dict[tuple[int, ...], Context] = {}
 start_checks: list[Callable[[int, int], None]] = []
 
 
-@with_former_names
 @dataclass(frozen=True)
 class Context:
     """This process's rank and placement in the job, and its communicator. Returned by `init`.
@@ -283,12 +281,7 @@ def current() -> Context | None:
     return _context
 
 
-def init(
-    comm: MPITypes.Comm | Context | None = None,
-    *,
-    timeout: float | None = None,
-    patience: float | None = None,
-) -> Context:
+def init(comm: MPITypes.Comm | Context | None = None, *, timeout: float | None = None) -> Context:
     """Initialize MPI and return this rank's context. The first call is collective.
 
     The cores of each node are partitioned among its ranks, and the BLAS thread count is set to
@@ -304,7 +297,6 @@ def init(
         timeout: Seconds after which ranks that have not called `init` are reported. The job is
             aborted after ten times as long. 0 disables the timeout. Defaults to MPIDL_WATCHDOG or
             300.
-        patience: Older name of `timeout`.
 
     Raises:
         ConfigError: `comm` is not a communicator, or does not contain this rank.
@@ -319,7 +311,7 @@ def init(
         _warn_if_kept(_context)
         return _context
     given = None if comm is None else get_communicator(comm)
-    context = _open_context(given, patience if timeout is None else timeout)
+    context = _open_context(given, timeout)
     _reserve_groups(context, mpi.load().COMM_WORLD if given is None else given)
     return _offer_default(context)
 

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from mpidl.collectives import Group
 from mpidl.collectives.dispatch import goes_by_nccl
 from mpidl.comm.transport import is_device
-from mpidl.compat import provide_former_names
 from mpidl.optim import RunState
 from mpidl.options import OneOf, Place, Section
 from mpidl.registry import Choice, Registry
@@ -157,6 +156,3 @@ def create(name: str, *, seed: int = 0, **options: Any) -> Compressor:
 
 
 __all__ = ["COMPRESSORS", "Compressor", "create"]
-
-
-provide_former_names(__name__)

@@ -14,18 +14,11 @@ import math
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend import ops_for
 from mpidl.comm.transport import array_module, is_device
-from mpidl.compression import Compressor
 from mpidl.optim import RunState
-
-
-def add_error_feedback(inner: Compressor) -> Compressor:
-    """Return a copy of a compressor with error feedback enabled. Kept for older programs."""
-    return type(inner)(replace(inner.options, error_feedback=True), seed=inner.seed)
 
 
 class Residuals:

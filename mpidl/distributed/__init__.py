@@ -18,7 +18,8 @@ Concepts and the modules that own them:
 * Arguments of collectives as flat buffers: `arrays.py`.
 """
 
-from mpidl.compat import provide_former_names
+from typing import NoReturn
+
 from mpidl.distributed.channel import Handle
 from mpidl.distributed.environment import ParallelEnv as ParallelEnv
 from mpidl.distributed.environment import init_parallel_env
@@ -61,7 +62,7 @@ from mpidl.distributed.operations import (
     scatter,
     send,
 )
-from mpidl.distributed.paddle.spelling import REPLACEMENTS
+from mpidl.distributed.paddle.spelling import REPLACEMENTS, explain_missing
 from mpidl.distributed.paddle.spelling import ReduceOp as ReduceOp
 
 SUM, MEAN, PRODUCT, MIN, MAX = "sum", "mean", "product", "min", "max"
@@ -111,4 +112,6 @@ __all__ = [
     "synchronize",
 ]
 
-provide_former_names(__name__, REPLACEMENTS)
+
+def __getattr__(name: str) -> NoReturn:
+    raise explain_missing(__name__, name, REPLACEMENTS)

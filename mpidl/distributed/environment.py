@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mpidl.comm import context as ranks
-from mpidl.compat import differences
 from mpidl.distributed import groups
 from mpidl.distributed.paddle import is_paddle_imported
 
@@ -21,7 +20,7 @@ def init_parallel_env(
 ) -> None:
     """Call `init`. If Paddle is imported, its samplers and `DataParallel` then use these ranks."""
     groups.init(comm, watchdog_seconds=watchdog_seconds, joinable=joinable)
-    if is_paddle_imported() and not differences.PADDLE_RANKS.is_restored:
+    if is_paddle_imported():
         from mpidl.distributed.paddle.parallel import attach_paddle
 
         attach_paddle(groups.world_context())

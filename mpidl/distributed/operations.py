@@ -13,7 +13,6 @@ from mpidl.collectives import Group, checks
 from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.transport import array_module, is_device, on_its_gpu
-from mpidl.compat import with_former_arguments
 from mpidl.distributed.arrays import FlatBuffer, all_reduce_grouped, checked_buffer
 from mpidl.distributed.channel import Reduction, checksum
 from mpidl.distributed.devices import public_array
@@ -346,7 +345,6 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
 
 @with_paddle_arguments
 @on_its_gpu
-@with_former_arguments
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
     """Send `array` to rank `dest` of the group. Returns when the array can be reused."""
     flat = checked_buffer(array, "send", writable=False).array

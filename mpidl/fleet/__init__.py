@@ -2,7 +2,7 @@
 
     from mpidl import fleet
 
-    fleet.init("local_sgd", steps=8, defaults="0.14")
+    fleet.init("local_sgd", steps=8)
     optimizer = fleet.distributed_optimizer(Adam(model.parameters, model.ops), model)
     for x, y in batches:
         outputs, backward = model.forward(x, train=True)
@@ -22,7 +22,7 @@ and `fused_allreduce_gradients`.
 
 from typing import Any
 
-from mpidl.compat import provide_former_names
+from mpidl.distributed.paddle.spelling import explain_missing
 from mpidl.errors import STOPPED
 from mpidl.fleet.epochs import Epoch as Epoch
 from mpidl.fleet.optimizer import DistributedOptimizer, distributed_optimizer
@@ -70,9 +70,8 @@ _OPTIONAL = (
 
 
 def __getattr__(name: str) -> Any:
+    if name not in _OPTIONAL:
+        raise explain_missing(__name__, name, REPLACEMENTS)
     from mpidl.distributed.paddle import parallel
 
     return getattr(parallel, name)
-
-
-provide_former_names(__name__, REPLACEMENTS)

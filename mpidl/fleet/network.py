@@ -16,8 +16,8 @@ from mpidl.collectives import broadcast
 from mpidl.comm import mpi, objects, phases
 from mpidl.comm.context import Context
 from mpidl.comm.resources import RunResources
-from mpidl.config.defaults import apply_defaults, has_default, recommend_defaults
 from mpidl.config.node_costs import find_node_costs
+from mpidl.config.recommended import apply_recommended
 from mpidl.config.sync import count_warmup_steps, has_relative_warmup
 from mpidl.data.loading.loader import batch_listeners
 from mpidl.errors import ConfigError, NumericsError
@@ -124,9 +124,7 @@ class LoopNetwork:
     ) -> None:
         model = describer.model
         model.ops._use_device()
-        self.defaults = ranks.chosen_defaults()
-        config = configure_loop(optimizer, ranks.chosen(), self.defaults)
-        self.settings = apply_defaults(config).sync
+        self.settings = apply_recommended(configure_loop(optimizer, ranks.chosen())).sync
         self.context = ranks.members()
         localize_batch_norm(model, self.settings, self.context.size)
         on_host = self.context.allgather_object(model.ops.name == "numpy", bool)
@@ -176,23 +174,16 @@ class LoopNetwork:
 
     def _build_strategy(self, run: RunInfo) -> AnyStrategy:
         settings = self.settings
-        self._derives_warmup = self.defaults is not None and has_relative_warmup(settings)
+        self._derives_warmup = has_relative_warmup(settings)
         self._lacks_length = self._derives_warmup and self.context.is_root and run.ranks > 1
         if self._derives_warmup:  # until `set_length`
             settings = replace(settings, warmup_steps=0)
         with self._resources.collect():
-            strategy = build_strategy(settings, self.model.parameters, self.context, run)
-        if isinstance(strategy, AsynchronousStrategy):
-            strategy._uses_up_skipped_steps = has_default(self.defaults, "used_up_skips")
-            if has_default(self.defaults, "no_upgrade_warnings"):
-                strategy._corrections.warns = False
-        return strategy
+            return build_strategy(settings, self.model.parameters, self.context, run)
 
     def log_advice(self) -> None:
         """Log the notes that `mpidl train` has for these settings."""
         notes = list(find_node_costs(self.strategy, by_node=self.settings.by_node))
-        config = configure_loop(self.optimizer, self.settings, self.defaults)
-        notes += recommend_defaults(config, self.context.size, "in fleet.init")
         for text in notes if self.context.is_root else ():
             logger.notice(text)
 
@@ -207,7 +198,7 @@ class LoopNetwork:
             state_arithmetic(describe_joined_norms(names, self.context.size))
 
     def set_length(self, total_steps: int) -> None:
-        """Give the recipe of `defaults` its warmup, which is a fraction of the loop."""
+        """Give `sync.recipe` its warmup, which is a fraction of the loop."""
         if self._derives_warmup:
             self._lacks_length = False
             name = name_optimizer(self.optimizer)
@@ -266,7 +257,7 @@ class LoopNetwork:
         if self._lacks_length:
             self._lacks_length = False
             logger.notice(
-                "the recipe of defaults has no warmup, because only iterate_epochs gives it the "
+                "the recipe has no warmup, because only iterate_epochs gives it the "
                 "loop's length: pass warmup_steps to fleet.init, about "
                 f"{self.settings._recipe_warmup:.0%} of all steps"
             )

@@ -11,7 +11,6 @@ from mpidl.backend.array import as_number
 from mpidl.backend.pickling import NotCopyableError, copy_shallowly
 from mpidl.checkpoint.companions import RESERVED_NAMES
 from mpidl.comm import mpi
-from mpidl.compat import with_former_arguments, with_former_names
 from mpidl.data import Reader
 from mpidl.distributed.paddle import is_paddle_object
 from mpidl.errors import ConfigError, MpidlError
@@ -72,7 +71,6 @@ def _check_shared_loop(other: LoopNetwork) -> None:
         )
 
 
-@with_former_names
 class DistributedOptimizer:
     """Wraps an optimizer so that the ranks train together with the strategy chosen in `init`.
 
@@ -104,7 +102,7 @@ class DistributedOptimizer:
         >>> from mpidl.models import build_layers
         >>> from mpidl.nn import CrossEntropy, Model
         >>> from mpidl.optim import Adam
-        >>> fleet.init(defaults="0.14")
+        >>> fleet.init()
         >>> model = Model(build_layers("mlp", (4,), 2, {}), (4,), fleet.create_ops("numpy"))
         >>> optimizer = fleet.DistributedOptimizer(Adam(model.parameters, model.ops), model)
         >>> x, y = np.eye(4, dtype=np.float32), np.array([0, 1, 0, 1])
@@ -385,7 +383,6 @@ def distributed_optimizer(
 ) -> Unwrapped: ...
 
 
-@with_former_arguments
 def distributed_optimizer(
     optimizer: Optimizer | PaddleOptimizer,
     model: Model | ranks.DistributedStrategy | None = None,
@@ -416,7 +413,7 @@ def distributed_optimizer(
         >>> from mpidl.models import build_layers
         >>> from mpidl.nn import Model
         >>> from mpidl.optim import Adam
-        >>> fleet.init(defaults="0.14")
+        >>> fleet.init()
         >>> model = Model(build_layers("mlp", (4,), 2, {}), (4,), fleet.create_ops("numpy"))
         >>> optimizer = fleet.distributed_optimizer(Adam(model.parameters, model.ops), model)
         >>> list(optimizer.iterate_steps(3))

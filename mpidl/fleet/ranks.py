@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, overload
 
@@ -12,17 +11,12 @@ from mpidl.collectives.backend import create_ops_together
 from mpidl.comm import context as ranks
 from mpidl.comm import launcher, watchdog
 from mpidl.comm.context import Context
-from mpidl.compat import differences, with_former_names
-from mpidl.compat.names import warn
-from mpidl.compat.tables import GIVEN
 from mpidl.config import SyncConfig
-from mpidl.config.defaults import has_default, read_release
+from mpidl.config.load import note_ignored_defaults
 from mpidl.distributed.paddle import is_paddle_imported, is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet.paddle_strategy import check_paddle_flags, connect_paddle, require_all_reduce
-from mpidl.fleet.stopping import stops
 from mpidl.log import logger
-from mpidl.migrations import settings_1
 from mpidl.nn import Model
 from mpidl.options import Place
 from mpidl.sync import STRATEGIES, Strategy
@@ -32,32 +26,13 @@ if TYPE_CHECKING:
     from paddle.nn import Layer as PaddleLayer
     from paddle.optimizer import Optimizer as PaddleOptimizer
 
-CHOOSING = {"mode", "transport"}  # legacy options that selected a variant of a strategy
-
-
-def rename_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the [sync] section for a strategy, translating deprecated option names."""
-    given = {"strategy": name, **options}
-    variant = {key: given.pop(key) for key in CHOOSING & options.keys()}
-    renamed: dict[str, Any] = settings_1.rename(
-        {"sync": {**given, **({name: variant} if variant else {})}}
-    )
-    if variant or renamed["sync"] != given:
-        new = ", ".join(f"{key}={value!r}" for key, value in renamed["sync"].items())
-        old = ", ".join(options)
-        warn(f"options of {name} ({old}) are outdated since mpidl 0.2.0: use {new}")
-    return dict(renamed["sync"])
-
-
 # Process-wide state, set by `init` and used by optimizers that are created later
 _settings: SyncConfig | None = None
-_defaults: str | None = None
 _context: Context | None = None
 _strategy: object = None
 _has_paddle = False  # whether Paddle is connected to these ranks and settings
 
 
-@with_former_names
 @dataclass
 class DistributedStrategy:
     """A strategy and its options, like the class of this name in PaddlePaddle Fleet.
@@ -78,7 +53,7 @@ class DistributedStrategy:
         Raises:
             ConfigError: The strategy or an option is unknown, or a value is invalid.
         """
-        tree = rename_options(self.name, self.options or {})
+        tree = {"strategy": self.name, **(self.options or {})}
         remedy = "check the options (docs/reference/strategies.md)"
         place = Place(("sync",), lambda name: "fleet.init", _note_on_first_rank, remedy)
         return SyncConfig.read(tree, place)
@@ -94,7 +69,7 @@ def init(
     *,
     comm: MPITypes.Comm | Context | None = None,
     is_collective: bool = True,
-    defaults: str | None = None,
+    defaults: object = None,
     **options: Any,
 ) -> None:
     """Initialize MPI and select the strategy for optimizers that are created later. Collective.
@@ -108,7 +83,7 @@ def init(
         comm: The ranks that train. Defaults to the ranks of an earlier `init`, or to all ranks.
             Only these ranks call this package, and they never wait for other ranks.
         is_collective: Accepted for compatibility with PaddlePaddle; must be True.
-        defaults: The release whose recommended defaults apply, such as "0.14", as in a run.
+        defaults: Has no effect.
         options: The strategy's options, as in the [sync] section. They override the options of a
             `DistributedStrategy`.
 
@@ -117,11 +92,11 @@ def init(
 
     Example:
         >>> from mpidl import fleet
-        >>> fleet.init("local_sgd", steps=8, defaults="0.14")
+        >>> fleet.init("local_sgd", steps=8)
         >>> fleet.worker_index(), fleet.worker_num()
         (0, 1)
     """
-    global _settings, _defaults, _context, _strategy, _has_paddle
+    global _settings, _context, _strategy, _has_paddle
     _reject_paddle_object(strategy)
     _reject_paddle_object(options.pop("role_maker", None))
     options.pop("log_level", None)  # of Paddle Fleet's logger
@@ -152,17 +127,15 @@ def init(
         usable = isinstance(given, int | float) and given >= 0  # else rejected below
         context = ranks.join_ranks(comm, given if usable else None)
     with context.fail_together("fleet.init"):
-        release = None if defaults is None else read_release(defaults, "fleet.init")
         _settings = DistributedStrategy(name, options).settings()
-    _defaults = release
-    stops.keeps_limit = has_default(release, "kept_time_limit")
+    if defaults is not None and context.is_root:
+        note_ignored_defaults("fleet.init")
     _context = context
     limit = _settings.watchdog
     watchdog.start(context.comm, None if limit == "auto" else limit)
     _strategy = strategy
     _has_paddle = False
-    connects = is_paddle_imported() and not differences.PADDLE_RANKS.is_restored
-    if all(context.allgather_object(connects, bool)):
+    if all(context.allgather_object(is_paddle_imported(), bool)):
         _connect_paddle()
 
 
@@ -224,11 +197,6 @@ def chosen() -> SyncConfig:
             remedy="call fleet.init with one of " + ", ".join(STRATEGIES),
         )
     return _settings
-
-
-def chosen_defaults() -> str | None:
-    """Return the `defaults` of the last call to `init`."""
-    return _defaults
 
 
 def members() -> Context:
@@ -309,5 +277,4 @@ def distributed_model(model: Model | PaddleLayer) -> Model | PaddleLayer:
 
         _prepare_paddle()
         return model if isinstance(model, DataParallel) else DataParallel(model)
-    GIVEN[:] = [model]
     return model

@@ -39,11 +39,11 @@ def name_optimizer(optimizer: Optimizer) -> str:
     return next((name for name in OPTIMIZERS if OPTIMIZERS[name] is type(optimizer)), "")
 
 
-def configure_loop(optimizer: Optimizer, sync: SyncConfig, defaults: str | None) -> Config:
-    """Return the settings of a run to which the table of defaults applies as to this loop."""
-    is_sgd = isinstance(optimizer, SGD)  # the table treats all other optimizers as Adam
+def configure_loop(optimizer: Optimizer, sync: SyncConfig) -> Config:
+    """Return the settings of a run that gets the same recommended values as this loop."""
+    is_sgd = isinstance(optimizer, SGD)  # the recipes treat all other optimizers as Adam
     optim = OptimConfig.read({"name": "sgd" if is_sgd else "adam"}, Place(("optim",)))
-    return Config(data=DataConfig(train=""), optim=optim, sync=sync, defaults=defaults)
+    return Config(data=DataConfig(train=""), optim=optim, sync=sync)
 
 
 def describe_loop(

@@ -40,7 +40,6 @@ class Stops:
         carried: Whether stop requests are being all-reduced together with the gradients.
         is_postponed: Whether a PyTorch loop is in an epoch's last step, after which a restart
             would find an empty epoch.
-        keeps_limit: Whether `fleet.init` has selected the default "kept_time_limit".
         poll: A collective that returns whether any rank passed True to it. PyTorch loops use it to
             share stop requests while `carried` is False.
     """
@@ -52,14 +51,12 @@ class Stops:
         self.apart = False
         self.carried = False
         self.is_postponed = False
-        self.keeps_limit = False
         self.poll: Callable[[bool], bool] | None = None
         self._signals: StopRequest | None = None
         self._deferred: StopRequest | None = None
         self._until = math.inf
         self._pending_since: float | None = None
         self._has_warned = False
-        self._has_removed_limit = False
 
     @property
     def requested(self) -> bool:
@@ -97,18 +94,9 @@ class Stops:
             )
 
     def listen(self, seconds: float | None) -> None:
-        """Set the time limit and, in the main thread, install the signal handlers."""
+        """Set the time limit, if one is given, and, in the main thread, install the signal handlers."""
         if seconds is not None:
             self._until = _begun + seconds
-        elif self._until < math.inf and not self.keeps_limit:
-            self._until = math.inf
-            if _is_first_rank() and not (self._has_removed_limit or self.agreed):
-                logger.warning(
-                    "a call of should_stop or State.loop without after= removes the time limit of "
-                    "an earlier call\n  what to do: pass after= in each call, or after=math.inf to "
-                    "remove the limit"
-                )
-            self._has_removed_limit = True
         self.catch_signals()
 
     def catch_signals(self) -> None:
@@ -158,8 +146,8 @@ def should_stop(*, after: float | None = None, comm: MPITypes.Comm | Context | N
     last step of `State.iterate`, so that the epoch ends first.
 
     Args:
-        after: Also stop this many seconds after the program started. None removes an earlier limit
-            with a warning, but keeps it after `fleet.init(defaults="0.12")`.
+        after: Also stop this many seconds after the program started. None keeps the limit of an
+            earlier call, and `math.inf` removes it.
         comm: The ranks of a loop without a distributed optimizer, such as a simulation. The call
             is then collective, and returns True on all of them once any has a request.
 

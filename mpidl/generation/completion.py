@@ -9,7 +9,6 @@ from functools import cached_property
 from typing import Any, Protocol
 
 from mpidl.comm import phases
-from mpidl.compat import differences
 from mpidl.generation.engine import Finished, Reason, Request
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.text import Coder, Stream
@@ -97,7 +96,7 @@ class TextGenerator:
     ) -> None:
         self.coder = coder
         self.make_engine = make_engine
-        self.is_chat = is_chat and coder.has_template and not differences.GENERATION.is_restored
+        self.is_chat = is_chat and coder.has_template
 
     @cached_property
     def _engine(self) -> GenerationEngine:
@@ -248,12 +247,9 @@ class RunningCompletions:
 
     def _split_stop(self, stop: Sequence[str]) -> tuple[set[int], list[str]]:
         """Return the stop tokens and the stop strings."""
-        if isinstance(self.coder, Coder):
-            encoded = {text: self.coder.encode(text) for text in stop if text}
-        elif differences.GENERATION.is_restored:
-            encoded = {text: self.coder.encode(text, special=False) for text in stop if text}
-        else:
+        if not isinstance(self.coder, Coder):
             return set(), [text for text in stop if text]
+        encoded = {text: self.coder.encode(text) for text in stop if text}
         tokens = {ids[0] for ids in encoded.values() if len(ids) == 1}
         return tokens, [text for text, ids in encoded.items() if len(ids) != 1]
 

@@ -15,7 +15,6 @@ import torch
 from numpy.typing import NDArray
 from transformers import GenerationMixin, UnbatchedClassifierFreeGuidanceLogitsProcessor
 
-from mpidl.compat import differences
 from mpidl.errors import BackendError, ConfigError, MpidlError
 from mpidl.generation.blocks import BLOCK
 from mpidl.generation.completion import GenerationEngine
@@ -179,7 +178,7 @@ def choose_engine(
     Raises:
         ConfigError: The model is split over ranks, which the fallback does not support.
     """
-    is_requested = name == "transformers" or differences.GENERATION.is_restored
+    is_requested = name == "transformers"
     reason = "the engine of transformers was selected" if is_requested else find_obstacle(model)
     if not reason:
         return partial(_make_paged_engine, model, length, rows, blocks)

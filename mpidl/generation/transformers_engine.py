@@ -22,12 +22,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from mpidl.compat import differences
 from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
 from mpidl.generation.fallback.layer_state import LayerStateWatch
 from mpidl.generation.fallback.padding import PaddingRules
-from mpidl.generation.legacy_sampling import TorchSampler
 from mpidl.generation.sampling import Sampling
 from mpidl.log import logger
 from mpidl.models.weights.module import find_module_source
@@ -108,7 +106,6 @@ class _Row:
     number: int
     request: Request
     limit: int
-    sampler: Sampling | TorchSampler
     group: int | str = 0  # see `PaddingRules.find_group`
     tokens: list[int] = field(default_factory=list)
     is_done: bool = False
@@ -236,15 +233,9 @@ class TransformersEngine:
         """Queue a request and return its id."""
         self.check(request)
         room = self.length - (1 if self._is_seq2seq else len(request.prompt))
-        sampling = request.sampling
-        sampler = (
-            TorchSampler(sampling)
-            if differences.GENERATION.is_restored and sampling.temperature
-            else sampling
-        )
         limit = min(request.max_tokens, room)
         group = self._padding.find_group(len(request.prompt), limit)
-        self._waiting.append(_Row(next(self._numbers), request, limit, sampler, group))
+        self._waiting.append(_Row(next(self._numbers), request, limit, group))
         return self._waiting[-1].number
 
     def cancel(self, number: int) -> None:
@@ -288,7 +279,7 @@ class TransformersEngine:
         else:
             previous = row.tokens if self._is_seq2seq else [*request.prompt, *row.tokens]
             try:
-                token = row.sampler.choose(logits, count, previous)
+                token = row.request.sampling.choose(logits, count, previous)
             except MpidlError as error:
                 self._fail([row], error)
                 return None

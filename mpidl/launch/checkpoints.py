@@ -31,7 +31,6 @@ from mpidl.launch.files import runs
 from mpidl.launch.files.contents import find_defect, holds_optimizer
 from mpidl.launch.files.patterns import Files, find_files, make_absolute, normal_path
 from mpidl.launch.files.record import RunFiles
-from mpidl.launch.files.rules import CheckpointRules, resolve_rules
 from mpidl.launch.identity import RunCommand, RunRecord, SavedFile
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
 from mpidl.log import logger
@@ -45,9 +44,9 @@ def fill_arguments(text: str, checkpoint: str) -> list[str]:
     return [word.replace(PLACEHOLDER, checkpoint) for word in shlex.split(text)]
 
 
-def _by_preference(history: Sequence[SavedFile], rules: CheckpointRules) -> list[SavedFile]:
+def _by_preference(history: Sequence[SavedFile]) -> list[SavedFile]:
     """Return checkpoints from the newest on. If one has an optimizer, those without come last."""
-    if not (rules.separates_runs and any(saved.has_optimizer for saved in history)):
+    if not any(saved.has_optimizer for saved in history):
         return list(reversed(history))
     return sorted(history, key=lambda saved: saved.has_optimizer is not False)[::-1]
 
@@ -56,7 +55,7 @@ def choose_newest(files: Files) -> str:
     """Return the file that a restart would get, or "" if there is none."""
     names = sorted(files, key=lambda name: (files[name], name))
     history = [SavedFile(name, has_optimizer=holds_optimizer(name)) for name in names]
-    return _by_preference(history, resolve_rules())[0].path if history else ""
+    return _by_preference(history)[0].path if history else ""
 
 
 def _without_numbers(folder: str) -> str:
@@ -108,8 +107,7 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
 class CheckpointTracker:
     """Keeps the `LatestCheckpoint` of a run directory up to date. A lock allows several threads."""
 
-    def __init__(self, run: Path, rules: CheckpointRules | None = None) -> None:
-        self._rules = rules or resolve_rules()
+    def __init__(self, run: Path) -> None:
         self._path = run / NAME
         self._lock = threading.RLock()
         self._files = RunFiles(run)
@@ -117,7 +115,7 @@ class CheckpointTracker:
         with ignoring_all_but_outages(OSError, *UNDECODABLE):
             raw = try_twice(lambda: read_versioned(self._path))
             self.latest = decode_json(raw, LatestCheckpoint)
-        if self.latest.path and not self.latest.history:  # written by 0.5.0
+        if self.latest.path and not self.latest.history:  # a record without `history`
             saved = SavedFile(self.latest.path, self.latest.step, self.latest.count)
             self.latest = replace(self.latest, history=(saved,), furthest=saved)
 
@@ -130,7 +128,7 @@ class CheckpointTracker:
         self.catch_up()
         before = self.latest.borrowed_from or self.latest.command
         if make_absolute(settings.checkpoints) != self.latest.patterns:
-            earlier = runs.find_earlier_run(settings, self._rules)
+            earlier = runs.find_earlier_run(settings)
             if earlier.checkpoints:
                 before = earlier.command
                 newest = earlier.checkpoints[-1]
@@ -138,7 +136,7 @@ class CheckpointTracker:
                 # Without a path, this checkpoint does not count as progress of the new job.
                 self._store(history=earlier.checkpoints, furthest=replace(newest, path=""))
             self.watch(settings.checkpoints)
-        elif runs.has_own_choice(settings, before.words or command.words, self._rules) or (
+        elif runs.has_own_choice(settings, before.words or command.words) or (
             settings.overwrite and self.latest.borrowed_from
         ):
             before = command
@@ -151,14 +149,14 @@ class CheckpointTracker:
             is_borrowed = is_other and chosen.path and settings.restart_args and not settings.resume
             self._store(
                 record=str(shared.choose_record(self._path.parent)),
-                lock=str(runs.lock_folder(settings, self._path.parent, self._rules)),
+                lock=str(runs.lock_folder(settings, self._path.parent)),
                 borrowed_from=before if is_borrowed else None,
             )
             self._publish()
 
     def _choose(self, *, can_skip: bool) -> SavedFile:
         """Return the best usable checkpoint, else the best that exists, else an empty one."""
-        ranked = _by_preference(self.latest.history, self._rules)
+        ranked = _by_preference(self.latest.history)
         existing = (saved for saved in ranked if sharedfs.exists(Path(saved.path)))
         chosen = next(chain(self._find_usable() if can_skip else (), existing), SavedFile(""))
         if can_skip and ranked and chosen != ranked[0]:
@@ -168,7 +166,7 @@ class CheckpointTracker:
         return chosen
 
     def _find_usable(self) -> Iterator[SavedFile]:
-        for saved in _by_preference(self.latest.history, self._rules):
+        for saved in _by_preference(self.latest.history):
             if saved.path not in self.latest.rejected and not find_defect(Path(saved.path)):
                 yield saved
 
@@ -191,14 +189,14 @@ class CheckpointTracker:
         absolute = make_absolute(patterns)
         record = ""
         if absolute:
-            record = str(runs.PatternRuns(absolute, self._rules).choose_record(self._path.parent))
+            record = str(runs.PatternRuns(absolute).choose_record(self._path.parent))
         self._store(patterns=absolute, files=find_files(absolute), record=record, lock="")
 
     def _find_shared(self) -> runs.PatternRuns | None:
         """Return the runs of this run's patterns, if each may have its own folder."""
         if not self.latest.patterns:
             return None
-        shared = runs.PatternRuns(self.latest.patterns, self._rules)
+        shared = runs.PatternRuns(self.latest.patterns)
         return shared if shared.has_run_folders else None
 
     def claim(self, checkpoint: str) -> None:

@@ -16,7 +16,6 @@ from pathlib import Path
 import msgspec
 
 from mpidl.comm import launcher
-from mpidl.compat import differences
 from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.files import write_atomically
 from mpidl.files.decoding import decode_json
@@ -89,8 +88,6 @@ def hash_name(name: str) -> str:
 
 def read_run_record(path: Path) -> RunRecord:
     """Return a record with the absolute paths of its remaining checkpoints, or an empty one."""
-    if differences.RUN_RECORDS.is_restored:
-        return RunRecord()
     with ignoring_all_but_outages(OSError, ValueError, *UNDECODABLE):
         record = decode_json(try_twice(lambda: read_versioned(path)), RunRecord)
         existing = tuple(
@@ -109,8 +106,6 @@ def read_run_record(path: Path) -> RunRecord:
 
 def write_run_record(path: Path, record: RunRecord) -> None:
     """Store a record with relative paths, so that it can be moved along with the checkpoints."""
-    if differences.RUN_RECORDS.is_restored:
-        return
 
     def relative(name: str) -> str:
         return as_unicode(os.path.relpath(name, path.parent))
@@ -258,7 +253,7 @@ def require_same_task(before: RunCommand, now: RunCommand, place: Path) -> None:
             f"({shlex.join(before.words)})",
             file=place,
             remedy="give each task its own folder: mpidl submit replaces %a in the script's "
-            f"arguments by the task's index; {differences.RUN_RECORDS.remedy}",
+            "arguments by the task's index",
         )
 
 

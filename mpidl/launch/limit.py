@@ -17,7 +17,6 @@ from mpidl.log import logger
 from mpidl.patches.untraced import untraced
 
 WAITING_FRACTION = 0.4  # of the time from the warning to the limit
-FINAL_FRACTION = 0.8  # of that time, after which a job without a supervisor ends wherever it is
 
 
 class TimeLimit:
@@ -52,7 +51,7 @@ class TimeLimit:
         if text is None:
             return
         self._observer.find_checkpoint()  # on a slow file system, the monitor searches only rarely
-        has_saved = self._has_saved(text)
+        has_saved = self._checkpoints.latest.progress != self._progress
         if self._warned_at is None:
             self._warned_at = time.monotonic()
             self._count_at_warning = self._checkpoints.latest.count
@@ -62,15 +61,8 @@ class TimeLimit:
                     "--checkpoints; without one, the work of this attempt is lost"
                 )
         if has_saved:
-            self._stop_if_due((time.monotonic() - self._warned_at) / self._seconds_to_limit(text))
-
-    def _has_saved(self, text: str) -> bool:
-        return self._checkpoints.latest.progress != self._progress
-
-    def _seconds_to_limit(self, text: str) -> float:
-        if text.isdecimal():
-            return max(float(text), POLL)
-        return POLL
+            seconds = max(float(text), POLL) if text.isdecimal() else POLL
+            self._stop_if_due((time.monotonic() - self._warned_at) / seconds)
 
     def _stop_if_due(self, used_fraction: float) -> None:
         has_new_checkpoint = self._checkpoints.latest.count > self._count_at_warning
@@ -101,31 +93,3 @@ class TimeLimit:
     def _stop(self) -> None:
         logger.notice(f"the time limit is near: stopping the script at step {self._observer.step}")
         self._observer.end_job(JobEnding(STOPPED, 0))
-
-
-class UnsupervisedTimeLimit(TimeLimit):
-    """The time limit under a batch script of 0.5.0, which passes the notice as an argument.
-
-    Its note "limit" is empty unless an earlier attempt of the job has written a checkpoint.
-    """
-
-    def __init__(
-        self,
-        observer: ScriptObserver,
-        checkpoints: CheckpointTracker,
-        notes: JobNotes,
-        seconds: float,
-    ) -> None:
-        super().__init__(observer, checkpoints, notes)
-        self._seconds = seconds
-
-    def _has_saved(self, text: str) -> bool:
-        return bool(text) or super()._has_saved(text)
-
-    def _seconds_to_limit(self, text: str) -> float:
-        return self._seconds
-
-    def _stop_if_due(self, used_fraction: float) -> None:
-        if used_fraction > FINAL_FRACTION:
-            self._stop_when_written()
-        super()._stop_if_due(used_fraction)

@@ -28,7 +28,6 @@ from mpidl.fault.flight import NodeSlot
 from mpidl.files.decoding import decode_json
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
-from mpidl.launch.files.rules import resolve_rules
 from mpidl.launch.files.runs import lock_checkpoints
 from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
 from mpidl.launch.meeting import meet, name_job
@@ -105,10 +104,9 @@ def place_rank(settings: ScriptLaunch) -> tuple[int, JobPlan]:
     if plan.has_failed:
         return rank, plan
     apply_encryption(plan.nodes, is_planned=plan.is_encrypted)
-    if settings.has_variables:
-        _export(settings, rank, plan)
-        if not settings.layout:
-            _export_slurm(settings, rank, plan)
+    _export(settings, rank, plan)
+    if not settings.layout:
+        _export_slurm(settings, rank, plan)
     if not settings.is_plain_job:  # another number of threads would change its results
         _share_cores(plan.slot(rank).total, is_job=bool(settings.notes))
     return rank, plan
@@ -167,9 +165,8 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     is_encrypted = plan_encryption(settings, nodes)
     run = settings.create_run_dir()
     restarts = count_jobs(run)  # rejects a newer format before anything is written
-    rules = resolve_rules(settings)
-    lock_checkpoints(settings, run, rules)
-    checkpoints = CheckpointTracker(run, rules)
+    lock_checkpoints(settings, run)
+    checkpoints = CheckpointTracker(run)
     code = find_script_code(settings.script, is_module=settings.is_module)
     command = identify_process((settings.script, *settings.arguments), code)
     checkpoints.prepare_job(settings, command)

@@ -71,7 +71,9 @@ def advise_connecting() -> str:
 
 
 def advise_on_failure(error: BaseException) -> str:
-    """Return the remedy if a script has failed for lack of srun's variables, or ""."""
+    """Return the remedy if a script has failed for lack of a terminal or of srun's variables."""
+    if isinstance(error, OSError) and error.filename == "/dev/tty":
+        return "read from sys.stdin: the ranks have no controlling terminal"
     message = "".join(traceback.format_exception_only(error))
     names = _find_slurm_variables(frame for frame, _ in traceback.walk_tb(error.__traceback__))
     missing = [name for name in SLURM_VARIABLES if f"KeyError: '{name}'" in message]

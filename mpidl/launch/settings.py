@@ -44,8 +44,6 @@ class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
         nodes: The required number of nodes; 0 for any.
         per_node: The required number of ranks on each node; 0 for any.
         notes: Path prefix of the status files of a job of `mpidl submit`, or "".
-        notice: In a batch script of 0.5.0, the seconds from the warning signal to the time limit.
-        has_variables: Whether the script gets torchrun's variables.
         is_python: Whether the script is Python. Another program is started, but not observed.
         is_standalone: Whether to ignore an inherited MASTER_ADDR and MASTER_PORT.
         run_id: The value of --rdzv-id.
@@ -69,8 +67,6 @@ class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
     checkpoints: tuple[str, ...] = ()
     restart_args: str = ""
     notes: str = ""
-    notice: float = 0.0
-    has_variables: bool = True
     resume: bool = False
     overwrite: bool = False
     logs: LogSettings = LogSettings()
@@ -85,18 +81,8 @@ class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
     is_run_named: bool = False
 
     @property
-    def has_legacy_batch_script(self) -> bool:
-        """Whether release 0.5.0 wrote the job's batch script, which has no supervisor."""
-        return bool(self.notice)
-
-    @property
-    def is_supervised(self) -> bool:
-        """Whether this is a submitted job, unless release 0.5.0 or older wrote its batch script."""
-        return bool(self.notes) and self.has_variables and not self.has_legacy_batch_script
-
-    @property
     def is_plain_job(self) -> bool:
-        """Whether this job of `mpidl submit` has no option for restarts or hangs, as in 0.4.0."""
+        """Whether this job of `mpidl submit` has no option for restarts or hangs."""
         return bool(self.notes) and not (self.checkpoints or self.restart_args or self.hang_timeout)
 
     def rank_command(self) -> list[str]:

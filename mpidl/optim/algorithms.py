@@ -9,7 +9,6 @@ from typing import ClassVar
 import numpy as np
 
 from mpidl.backend import Array, Ops, StepRate, rate_of
-from mpidl.compat import provide_former_names
 from mpidl.nn.rows import TableRows
 from mpidl.optim.optimizer import Optimizer, Parameters, sum_over_tensors
 from mpidl.options import Fraction, Rate, Section
@@ -410,6 +409,3 @@ class LBFGS(Optimizer):
             ranges = [(slot.start, slot.stop) for slot in parameters.slots.values()]
         each = np.array([float(products[i:j].sum(dtype=np.float64)) for i, j in ranges])
         return sum_over_tensors(parameters, each)
-
-
-provide_former_names(__name__)

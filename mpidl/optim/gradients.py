@@ -9,7 +9,6 @@ import numpy as np
 from mpidl.backend import Array, Ops
 from mpidl.backend.array import as_number
 from mpidl.backend.contract.optim import Slots
-from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters
 from mpidl.optim.optimizer import (
     Parameters,
@@ -76,7 +75,6 @@ def clip_by_global_norm(
     return norm
 
 
-@with_former_names
 class LossScaler:
     """Dynamic loss scaling (Micikevicius et al., 2018).
 

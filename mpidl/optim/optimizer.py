@@ -17,7 +17,6 @@ from mpidl.backend.array import as_number
 from mpidl.backend.contract.optim import FusedGroup, scale_rate
 from mpidl.backend.kernels import codes
 from mpidl.comm.phases import inner_updates, loop_listeners, note_step
-from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.layer import require_opt_in
@@ -178,7 +177,6 @@ def mean_over_parts(parameters: Parameters, figure: float) -> float:
     return float(each.mean())
 
 
-@with_former_names
 class Optimizer(ABC):
     """Base class of optimizers, which update `parameters.values` from `parameters.gradients`.
 

@@ -16,7 +16,6 @@ from mpidl.collectives.group import share_within_run
 from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
-from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.models import Split
 from mpidl.nn import FlatParameters, Layer, Model
@@ -49,7 +48,6 @@ class Replicas(Context):
             raise shared.replace(agreed=False) from shared
 
 
-@with_former_names
 @dataclass
 class Division:
     """The model-parallel state of this rank: its mesh position and its process groups.

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from mpidl.collectives.algorithms import exchange_pairs
-from mpidl.compat import provide_former_names
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.neighbors import WIRES
@@ -430,6 +429,3 @@ class _Plan:
                 sent[axis] += FLOAT_BYTES * self.links.sent(axis, "sum", elements)
             per_stage.append(sent)
         return max(per_stage, key=lambda sent: sum(sent.values()))
-
-
-provide_former_names(__name__)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from mpidl.comm import launcher
-from mpidl.compat import with_former_names
 from mpidl.errors import MpidlError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.log import logger
@@ -167,7 +166,6 @@ class Access:
         return read_signature(folder, self._trusted).statement
 
 
-@with_former_names
 class Operation:
     """The security context of a command, a training run or a call of `mpidl.fit`.
 

@@ -199,11 +199,6 @@ class SecurityConfig(Section, frozen=True):
     audit: AuditConfig = AuditConfig()
     plaintext: bool = False
 
-    def to_tree(self) -> dict[str, Any]:
-        """Return the settings as a dict; omit a false `plaintext`, which old releases reject."""
-        tree = super().to_tree()
-        return {key: value for key, value in tree.items() if key != "plaintext" or value}
-
     def check(self, place: Place) -> None:
         """Reject duplicate recipients and conflicting settings."""
         if len(set(self.seal_for)) < len(self.seal_for):

@@ -9,7 +9,6 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
-from mpidl.compat import provide_former_names
 from mpidl.registry import Registry, export_lazily
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, mean_and_largest
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy
@@ -79,4 +78,3 @@ export_lazily(
     "mpidl.sync.synchronous.zero:Zero",
     "mpidl.sync.topology:Graph",
 )
-provide_former_names(__name__)

@@ -21,8 +21,6 @@ from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
-from mpidl.compat import provide_former_names, with_former_names
-from mpidl.compat.rows import find
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.layer import require_opt_in
 from mpidl.nn.specs import Slot
@@ -94,7 +92,6 @@ class RunInfo:
         return self.host_memory and divides and self.ranks & (self.ranks - 1) == 0
 
 
-@with_former_names
 @dataclass
 class StepScalars:
     """Per-step metrics and control flags, either local or summed over all ranks.
@@ -167,7 +164,6 @@ class StepScalars:
 StepScalars.NUMBER = len(fields(StepScalars))
 
 
-@with_former_names
 class Strategy(ABC):
     """Base class of strategies that synchronize the flat parameter buffer across ranks.
 
@@ -231,8 +227,6 @@ class Strategy(ABC):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         require_opt_in(cls, "capturable")
-        if not cls.__module__.startswith("mpidl."):
-            find("mpidl.sync.former_subclasses:adapt")(cls)
 
     def __init__(
         self,
@@ -303,11 +297,6 @@ class Strategy(ABC):
     @property
     def transport(self) -> str:
         """Return the transport between GPUs and the reason for choosing it; "" without GPUs."""
-        return self.way
-
-    @property
-    def way(self) -> str:
-        """The original name of `transport`. Subclasses override this property."""
         return self.group.route.words if self.group.route is not None else ""
 
     @property
@@ -448,6 +437,3 @@ def describe_strategy(
         "per_tensor": run.per_tensor,
         "dense_updates": not run.sparse_updates,
     }
-
-
-provide_former_names(__name__)

@@ -477,29 +477,12 @@ def _submit_reducescatter(
     return submit_reduction(REDUCESCATTER, tensors, name, op, factors, process_set)
 
 
-def _start_reducescatter(
-    tensors: Sequence[Any], finish: _Map, *args: Any, **options: Any
-) -> Handle:
-    """Start a reduce-scatter. Unlike Horovod, release 0.3.0 took `compression` before `op`."""
-    compression = options.pop("compression", Compression.none)
-    if len(args) > 1 and hasattr(args[1], "compress"):
-        compression, args = args[1], (args[0], *args[2:])
-    pairs = [compression.compress(tensor) for tensor in tensors]
-
-    def unpack(results: list[Any]) -> Any:
-        return finish(
-            [compression.decompress(t, c) for t, (_, c) in zip(results, pairs, strict=True)]
-        )
-
-    return Later(_submit_reducescatter([tensor for tensor, _ in pairs], *args, **options), unpack)
-
-
 def reducescatter_async(tensor: Any, *args: Any, **options: Any) -> Handle:
     """Start a `reducescatter`; `synchronize(handle)` returns the result.
 
     The other arguments are `name`, `op`, `process_set`, `prescale_factor` and `postscale_factor`.
     """
-    return _start_reducescatter([tensor], _first, *args, **options)
+    return Later(_submit_reducescatter([tensor], *args, **options), _first)
 
 
 def grouped_reducescatter(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
@@ -509,4 +492,4 @@ def grouped_reducescatter(tensors: Sequence[Any], *args: Any, **options: Any) ->
 
 def grouped_reducescatter_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
     """Run `reducescatter_async` on several tensors; `synchronize(handle)` returns a list."""
-    return _start_reducescatter(tensors, list, *args, **options)
+    return Later(_submit_reducescatter(tensors, *args, **options), list)

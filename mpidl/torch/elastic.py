@@ -28,9 +28,8 @@ from mpidl.torch.resume.files import Entries
 from mpidl.torch.state import State as SavedState
 
 FOLDER = "elastic"  # default parent directory of the commits
-# Keys of a sampler's position. Release 0.3.0 shuffled differently; an epoch that it began keeps
-# its key and its order.
-_POSITION, _FORMER_POSITION = "processed_num", "used"
+# Keys of a sampler's position. A state with "used" has another order, which its epoch keeps.
+_POSITION, _USED = "processed_num", "used"
 FINISHED = "finished"  # a file with the number of the last commit when `run` returned
 _writers: dict[Path, object] = {}  # folder -> the token of the last state that has committed there
 
@@ -315,6 +314,6 @@ class ElasticSampler(torch.utils.data.Sampler):  # type: ignore[misc]
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Restore the result of `state_dict`."""
-        self._position_key = _POSITION if _POSITION in state else _FORMER_POSITION
+        self._position_key = _POSITION if _POSITION in state else _USED
         self.epoch, self.processed_num = state["epoch"], state[self._position_key]
         self.reset()

@@ -22,7 +22,6 @@ import torch.distributed as c10d
 
 from mpidl import autoload
 from mpidl import distributed as dist
-from mpidl.autoload import BACKEND
 from mpidl.comm import context as job
 from mpidl.comm import mpi, watchdog
 from mpidl.distributed.groups import communicator_of_members, world
@@ -34,7 +33,7 @@ from mpidl.torch import ranks
 from mpidl.torch.backend.group import MessageGroup
 from mpidl.torch.backend.mailbox import Mailbox
 from mpidl.torch.backend.store import LOOPBACK, LazyStore, open_store
-from mpidl_autoload import with_group_method
+from mpidl_autoload import BACKEND, with_group_method
 
 autoload.register()
 _stores: list[LazyStore] = []  # PyTorch does not keep the Python objects alive

@@ -15,7 +15,6 @@ from torch.utils.data import IterableDataset, get_worker_info
 from mpidl.comm import context as job
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
-from mpidl.compat import differences
 from mpidl.config.data import READ_BYTES, WINDOW_BYTES
 from mpidl.data import LaneSampler, Loader
 from mpidl.data.admission import open_signed
@@ -75,8 +74,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
         if window_bytes is not None and window_bytes < 1:
             what = f"window_bytes must be positive, but is {window_bytes}"
             raise ConfigError(what, where=WHERE, remedy="omit it for the default")
-        self._uses_all_ranks = context is None and not differences.PROCESS_GROUP.is_restored
-        if context is None and not (self._uses_all_ranks and _torch_ranks()[1] > launcher.size()):
+        self._uses_all_ranks = context is None
+        if context is None and _torch_ranks()[1] <= launcher.size():
             context = job.init()
         self._context = context
         self._mpi_ranks = (context.rank, context.size) if context else (0, 1)
@@ -101,10 +100,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
             "shuffle": int(shuffle),
             "drop_last": int(drop_last),
         }
-        # What else defines the order. A state has "blocks" since 0.5.0, and "window" since 0.6.0.
+        # What else defines the order. A restored state may lack either key.
         self._order = {"blocks": 1, "window": window or 0}
-        if differences.SHARDS_ORDER.is_restored and window_bytes is None:
-            del self._order["window"]
         self._initial_order = self._order
         self._channels = find_channel_axes(self._reader, channels_first)
         self._steps = self._build_sampler().steps
@@ -190,18 +187,13 @@ class Shards(IterableDataset):  # type: ignore[misc]
                 raise ConfigError(what, where=WHERE, remedy=remedy)
             self._warn_once(f"a worker keeps its position, so epochs may repeat an order: {remedy}")
         self._warn_of_order()
-        if self._ranks() != self._mpi_ranks and differences.PROCESS_GROUP.needs_warning:
-            self._warn_once(differences.PROCESS_GROUP.message)
         self._iterations += 1
         self._end_finished_epoch()
         is_abandoned = self._reached == (self.epoch, self.step)
         if self.step >= len(self):
             self._warn_once("restored after the last batch of an epoch, so this iteration is empty")
         elif is_abandoned and not self._settings["shuffle"]:
-            if differences.SHARDS_RESTART.needs_warning:
-                self._warn_once(differences.SHARDS_RESTART.message)
-            if not differences.SHARDS_RESTART.is_restored:
-                self.step = 0
+            self.step = 0
         elif is_abandoned:
             self._warn_once(
                 "an iteration ended early, so this one yields only the rest of the epoch. To start "

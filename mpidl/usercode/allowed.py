@@ -102,7 +102,7 @@ def _with_checksum(section: Any) -> Any:
         return section
     section = dict(section)
     if isinstance(options := section.get("options"), Mapping):
-        # The table of 0.1.0 is merged into its section later, and would override both keys.
+        # A stored `options` table is merged into its section later, and would override both keys.
         section["options"] = {k: v for k, v in options.items() if k not in ("name", "code")}
     if is_code(section.get("name")) and not section.get("code"):
         section["code"] = NO_CHECKSUM

@@ -6,10 +6,8 @@ import importlib
 from collections.abc import Mapping
 from typing import Any, ClassVar, Self, TypeVar
 
-import msgspec
-
 from mpidl.errors import ConfigError, nearest
-from mpidl.options import Place, fields_of
+from mpidl.options import Place
 from mpidl.registry import Choice, Registry
 from mpidl.usercode.allowed import find_code
 from mpidl.usercode.code import Code, forget_execution, is_code
@@ -92,20 +90,6 @@ class OpenChoice(Choice, frozen=True):
 
     code: str = ""
 
-    def __post_init__(self) -> None:
-        """Support positional arguments in the order of mpidl 0.2.0, which had no `code` field."""
-        value = self.code
-        if not value or (value != self.NONE and value not in self.REGISTRY):
-            return
-        msgspec.structs.force_setattr(self, "code", "")
-        # Move each argument to the next field. The first default ends the positional arguments.
-        for field in fields_of(type(self))[2:]:
-            displaced = getattr(self, field.name)
-            msgspec.structs.force_setattr(self, field.name, value)
-            if displaced == field.default:
-                return
-            value = displaced
-
     @property
     def chosen(self) -> Any:
         """Return the implementation, in the version that matches this section's checksum."""
@@ -117,7 +101,7 @@ class OpenChoice(Choice, frozen=True):
     def has_other_code(self, before: Mapping[str, Any]) -> bool:
         """Return whether the custom code differs from this section's code in a checkpoint."""
         known, code = before.get("code", ""), self.found()
-        # The checksums of mpidl 0.3 and earlier do not cover imported files.
+        # A stored checksum may cover only the file itself, without its imports.
         return bool(known) and code is not None and known not in (self.code, code.file_sha256)
 
     def check_same(self, before: Mapping[str, Any], where: str) -> None:

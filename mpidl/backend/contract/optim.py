@@ -11,7 +11,6 @@ import numpy as np
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import Launcher
 from mpidl.backend.kernels import codes
-from mpidl.compat import with_former_names
 
 # A learning rate, or on a GPU a control array: (CONTROL_SIZE,) float64 in device memory with the
 # learning rate, the bias corrections and a flag that skips the update (see kernels/codes.h).
@@ -73,7 +72,6 @@ class FusedGroup:
     options: Any
 
 
-@with_former_names
 class OptimOps(Launcher):
     """Fused optimizer kernels on flat (n,) buffers."""
 

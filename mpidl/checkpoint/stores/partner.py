@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from mpidl.checkpoint.snapshot.pieces import Contents, Snapshot
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
-from mpidl.compat import with_former_names
 from mpidl.errors import CheckpointError
 from mpidl.log import logger
 
@@ -128,7 +127,6 @@ def choose_partners(nodes: Sequence[int]) -> list[int]:
     return partners
 
 
-@with_former_names
 class PartnerStore:
     """Keeps this rank's snapshots in memory, plus backup copies of another rank's snapshots.
 

@@ -115,3 +115,10 @@ def _warn_of_group_rank(name: str) -> None:
         f"{name}: a positional rank counts within the group, but Paddle would take it as a global "
         "rank\n  what to do: write src= or dst= for a global rank"
     )
+
+
+def explain_missing(module: str, name: str, replacements: Mapping[str, str]) -> AttributeError:
+    """Return the error for an unknown name, with its replacement if only Paddle has that name."""
+    if name in replacements:
+        return AttributeError(f"{module} has no {name}: use {replacements[name]}")
+    return AttributeError(f"module {module!r} has no attribute {name!r}")

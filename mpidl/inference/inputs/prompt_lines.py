@@ -7,7 +7,6 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from mpidl.compat import differences
 from mpidl.data.records.files import HEAD_RECORDS
 from mpidl.data.records.record import record_kind
 from mpidl.files import reading
@@ -19,16 +18,13 @@ _FIELDS = frozenset({"prompt", "messages", "text"})
 
 
 def read_prompt_lines(path: Path, encoding: str) -> list[str]:
-    """Return the lines of a CSV or JSON file that has no records; nothing for other files.
-
-    With `MPIDL_COMPAT=0.4.0`, the lines are returned even if they form records.
-    """
+    """Return the lines of a CSV or JSON file that has no records; nothing for other files."""
     kind = record_kind(path)
     if kind not in ("csv", "json") or not path.is_file():
         return []
     current_operation().authorize_data(path)
     with reading(path):
-        if path.stat().st_size > MAX_BYTES and not differences.PROMPT_LINES.is_restored:
+        if path.stat().st_size > MAX_BYTES:
             return []
         content = read_bytes(path)
     try:
@@ -36,7 +32,7 @@ def read_prompt_lines(path: Path, encoding: str) -> list[str]:
     except (UnicodeDecodeError, LookupError):  # the reader of records reports it
         return []
     lines = [line for line in text.splitlines() if line.strip()]
-    if differences.PROMPT_LINES.is_restored or not lines:
+    if not lines:
         return lines
     if _is_table(lines) if kind == "csv" else lines[0].lstrip().startswith(("{", "[")):
         return []

@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.compat import differences
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.template import show_content
 from mpidl.errors import MpidlError
@@ -99,8 +98,11 @@ class GenerationWork(RecordWork):
             )
             limits = ChunkLimits(self._batch, self._batch, True) if ranks else limits
         layout = self._begin_layout(limits, generation=self._describe_settings())
-        if predictor.position.rank == 0 and not differences.GENERATION.is_restored:
-            self._warn_of_changes(predictor.loaded.release)
+        if predictor.position.rank == 0 and self._omits_template:
+            logger.notice(
+                "continuing the prompts as plain text, because no use of the chat template was "
+                "found in this run's training; --chat applies it"
+            )
         columns = {name + LENGTHS: ((), "<i8") for name in _TEXTS}
         self.layout = replace(
             layout,
@@ -127,24 +129,9 @@ class GenerationWork(RecordWork):
     def _describe_settings(self) -> dict[str, Any]:
         """Return the settings that a resumed job must share with the interrupted one."""
         settings = asdict(self._settings)
-        if self._omits_template:  # in a job of mpidl 0.5.0, None has applied the template
+        if self._omits_template:  # in a stored job, None means that the template applies
             settings["chat"] = False
-        if differences.GENERATION.is_restored:
-            settings["compat"] = differences.GENERATION.release
         return settings
-
-    def _warn_of_changes(self, release: str) -> None:
-        if self._omits_template:
-            logger.notice(
-                "continuing the prompts as plain text, because no use of the chat template was "
-                "found in this run's training; --chat applies it"
-            )
-        differs = self._settings.sampling.temperature or self._settings.stop
-        if release == "0.4.0" and differs and not isinstance(self._generator.coder, Coder):
-            logger.warning(
-                "mpidl 0.4.0, which trained this run, sampled another text for each seed, and "
-                "matched --stop as a token. For its results, set MPIDL_COMPAT=0.4.0"
-            )
 
     def _sampling(self, row: int) -> Sampling:
         return replace(self._settings.sampling, seed=self._settings.sampling.seed + row)
@@ -175,7 +162,7 @@ class GenerationWork(RecordWork):
             read_messages(messages)
         ):
             if self._is_former:
-                logger.warning("mpidl 0.5.0 began this job, so answers stay in prompts (--restart)")
+                logger.warning("this job was begun with answers in its prompts (see --restart)")
             else:
                 yield "a final assistant message is a reference answer, and is not in the prompt"
 

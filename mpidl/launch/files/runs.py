@@ -21,7 +21,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from mpidl.compat import differences
 from mpidl.errors import ConfigError, RunLockError
 from mpidl.files import sharedfs
 from mpidl.files.lock import LockFile, acquire_lock, check_unlocked
@@ -35,9 +34,9 @@ from mpidl.launch.files.patterns import (
     make_absolute,
     normal_path,
 )
-from mpidl.launch.files.rules import CheckpointRules
 from mpidl.launch.identity import RunRecord, SavedFile, hash_name
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
+from mpidl.log import logger
 
 _NO_FILE = "", "none", "null", "false"  # values of a resume option that name no checkpoint
 
@@ -49,11 +48,9 @@ class PatternRuns:
         has_run_folders: Whether each run may have its own folder.
     """
 
-    def __init__(self, patterns: Sequence[str], rules: CheckpointRules) -> None:
+    def __init__(self, patterns: Sequence[str]) -> None:
         self._patterns = list(map(CheckpointPattern, sorted(patterns)))
-        self.has_run_folders = rules.separates_runs and all(
-            pattern.has_run_folders for pattern in self._patterns
-        )
+        self.has_run_folders = all(pattern.has_run_folders for pattern in self._patterns)
         root = self._patterns[0].root
         rest = "/".join(self._patterns[0].parts)  # tasks of a sweep may share the folder
         name = f".{hash_name(rest)[:8]}{identity.NAME}"
@@ -84,7 +81,7 @@ class PatternRuns:
         return find_run_folder(self._patterns, checkpoint) if self.has_run_folders else ""
 
     def folders_of(self, record: RunRecord) -> Collection[str]:
-        """Return the folders that a run owns. A record of 0.6.0 lists only its checkpoints."""
+        """Return the folders that a run owns. A record without `lock` lists only its checkpoints."""
         if record.lock:
             return record.folders
         return {self.folder_of(saved.path) for saved in record.checkpoints[-1:]}
@@ -131,11 +128,11 @@ def has_written(path: Path, record: RunRecord, checkpoint: str) -> bool:
     return is_running(record)
 
 
-def lock_folder(settings: ScriptLaunch, run: Path, rules: CheckpointRules) -> Path:
+def lock_folder(settings: ScriptLaunch, run: Path) -> Path:
     """Return the lock of a job. It is outside the script's folder, which may have to be new."""
     patterns = make_absolute(settings.checkpoints)
     key = min(map(os.path.realpath, patterns))
-    if PatternRuns(patterns, rules).has_run_folders:
+    if PatternRuns(patterns).has_run_folders:
         if settings.is_run_named:
             key += str(run)
         else:
@@ -143,19 +140,19 @@ def lock_folder(settings: ScriptLaunch, run: Path, rules: CheckpointRules) -> Pa
     return run.parent / f".checkpoints-{hash_name(key)}.lock"
 
 
-def lock_checkpoints(settings: ScriptLaunch, run: Path, rules: CheckpointRules) -> None:
+def lock_checkpoints(settings: ScriptLaunch, run: Path) -> None:
     """Keep other jobs from writing a script's checkpoints until this process ends.
 
     Raises:
         ConfigError: Another job is running with the same fixed folder, or the same command.
     """
-    if not (settings.checkpoints and rules.guards_files):
+    if not settings.checkpoints:
         return
     # The next attempt of a submitted job takes the lock over at once, also on another node.
     owner = hash_name(settings.notes) if settings.notes else os.urandom(8).hex()
     try:
         with suppress(OSError):  # only the run directory itself must be writable
-            atexit.register(_unlock, acquire_lock(lock_folder(settings, run, rules), owner))
+            atexit.register(_unlock, acquire_lock(lock_folder(settings, run), owner))
     except RunLockError as error:
         what = f"{min(make_absolute(settings.checkpoints))}: {error.what}"
         raise ConfigError(what, option="--checkpoints", remedy=error.remedy) from error
@@ -180,11 +177,11 @@ def _resume_values(restart_args: str, arguments: Sequence[str]) -> list[str]:
     return [v for name, v in pair_up(arguments) if name in names and v.lower() not in _NO_FILE]
 
 
-def has_own_choice(settings: ScriptLaunch, earlier: Sequence[str], rules: CheckpointRules) -> bool:
+def has_own_choice(settings: ScriptLaunch, earlier: Sequence[str]) -> bool:
     """Return whether the user's arguments resume from another file than an earlier command did."""
     values = _resume_values(settings.restart_args, settings.arguments)
     is_new = values != _resume_values(settings.restart_args, earlier)
-    return bool(values) and is_new and rules.separates_runs and not settings.resume
+    return bool(values) and is_new and not settings.resume
 
 
 def _choose_run(settings: ScriptLaunch, records: Sequence[RunRecord], files: Files) -> RunRecord:
@@ -205,12 +202,12 @@ def _choose_run(settings: ScriptLaunch, records: Sequence[RunRecord], files: Fil
     if is_running(best):
         return RunRecord()
     if settings.is_run_named and not identity.is_same_command(best.command, command):
-        differences.NEWEST_FILE.warn("the arguments have changed")
+        logger.notice("the arguments have changed, so this run starts afresh (see --resume)")
         return RunRecord()
     return best
 
 
-def find_earlier_run(settings: ScriptLaunch, rules: CheckpointRules) -> RunRecord:
+def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
     """Return the existing checkpoints that a new run of a script continues, and their command.
 
     The first rule that applies decides. An empty record means that mpidl passes no checkpoint.
@@ -227,7 +224,7 @@ def find_earlier_run(settings: ScriptLaunch, rules: CheckpointRules) -> RunRecor
     files = find_files(patterns)
     if settings.overwrite or not files:
         return RunRecord()
-    runs = PatternRuns(patterns, rules)
+    runs = PatternRuns(patterns)
     oldest_first = sorted(files, key=lambda name: (files[name], name))
     folders = {name: runs.folder_of(name) for name in oldest_first}
     records = [_with_unlisted(record, folders) for record in runs.read_records().values()]
@@ -242,9 +239,9 @@ def find_earlier_run(settings: ScriptLaunch, rules: CheckpointRules) -> RunRecor
     else:
         earlier = longest
     words = earlier.command.words
-    if _names_checkpoint(settings, words, files) or has_own_choice(settings, words, rules):
+    if _names_checkpoint(settings, words, files) or has_own_choice(settings, words):
         return RunRecord()
-    if not recorded and settings.restart_args and rules.guards_files:
+    if not recorded and settings.restart_args:
         raise ConfigError(
             f"{len(files)} file(s) of an unknown run match, and the script would start over "
             f"and may overwrite them. The newest is {oldest_first[-1]}",

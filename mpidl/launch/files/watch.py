@@ -58,7 +58,7 @@ class FileWatch:
         self._observer = observer
         self._patterns = list(map(CheckpointPattern, make_absolute(settings.checkpoints)))
         self._resumption: SelfResumption | None = None
-        if settings.is_supervised and not (settings.checkpoints or settings.restart_args):
+        if settings.notes and not (settings.checkpoints or settings.restart_args):
             self._resumption = SelfResumption(observer.job, settings.notes, self._record)
         self._protects = SAFE_SAVE.value == "on" and not TRIAL.value
         self._process = os.getpid()

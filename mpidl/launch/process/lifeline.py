@@ -23,7 +23,6 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
-from mpidl.compat import differences
 from mpidl.launch.supervisor.loop import shell_status
 
 # Blocked in mpirun, which would kill the ranks if a batch system signals all processes of the job
@@ -74,11 +73,8 @@ class Lifelines:
 
     def send(self, number: int) -> None:
         """Signal the ranks. SIGINT, as from a terminal, and SIGKILL reach their children too."""
-        is_shared = shares_terminal()
-        if is_shared and number == signal.SIGINT and _foreground_group() == os.getpgrp():
-            return  # the terminal has sent it
         kill = os.kill
-        if number in (signal.SIGINT, signal.SIGKILL) and not is_shared:
+        if number in (signal.SIGINT, signal.SIGKILL):
             kill = os.killpg
         for process, pipe in self._liveness_pipes.items():
             if not _is_broken(pipe):  # otherwise the id may belong to another process by now
@@ -114,17 +110,6 @@ def catches_signal(process: int, number: int) -> bool:
     return False
 
 
-def shares_terminal() -> bool:
-    """Return whether the ranks stay in the session of the launcher's terminal."""
-    return differences.TERMINAL.is_restored and _foreground_group() is not None
-
-
-def _foreground_group() -> int | None:
-    with suppress(OSError), open("/dev/tty", "rb") as terminal:
-        return os.tcgetpgrp(terminal.fileno())
-    return None
-
-
 def _copy_stream(number: int) -> int:
     try:
         return fcntl.fcntl(number, fcntl.F_DUPFD_CLOEXEC, 3)
@@ -142,8 +127,7 @@ def _is_broken(pipe: int) -> bool:
 def attach_to_launcher(address: str) -> None:
     """Use the launcher's standard streams, and die with it. Exit if it has already ended."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED)
-    is_shared = shares_terminal()
-    if os.getpgrp() != os.getpid() and not is_shared:
+    if os.getpgrp() != os.getpid():
         os.setpgid(0, 0)
     descriptors: list[int] = []
     with suppress(ConnectionError), socket.socket(socket.AF_UNIX) as connection:
@@ -152,10 +136,7 @@ def attach_to_launcher(address: str) -> None:
     if not descriptors:
         sys.exit(1)
     *streams, kill_pipe, _liveness_pipe = descriptors
-    target = -os.getpid()  # the process group
-    if is_shared:
-        target = os.getpid()
-    fcntl.fcntl(kill_pipe, fcntl.F_SETOWN, target)
+    fcntl.fcntl(kill_pipe, fcntl.F_SETOWN, -os.getpid())  # the process group
     fcntl.fcntl(kill_pipe, fcntl.F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(kill_pipe, fcntl.F_SETFL, os.O_ASYNC)
     # Test only after arming: a launcher that died before it has sent no signal.
@@ -164,8 +145,7 @@ def attach_to_launcher(address: str) -> None:
     for number, stream in enumerate(streams):
         # MPICH's mpirun takes a closed stream for the end of the rank.
         os.set_inheritable(_copy_stream(number), True)
-        if number or not is_shared:  # only the foreground process group may read a terminal
-            os.dup2(stream, number)
+        os.dup2(stream, number)
         os.close(stream)
     for text in (sys.stdout, sys.stderr):
         if isinstance(text, io.TextIOWrapper) and not text.isatty():

@@ -19,7 +19,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from mpidl.compat import differences
 from mpidl.environment import outside_job
 from mpidl.errors import LOST, STOPPED, is_access_failure
 from mpidl.fault import flight
@@ -27,7 +26,7 @@ from mpidl.fault.diagnosis import diagnose
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.ending import read_job_ending
 from mpidl.launch.files.saving import wait_for_saves
-from mpidl.launch.process.lifeline import BLOCKED, Lifelines, shares_terminal
+from mpidl.launch.process.lifeline import BLOCKED, Lifelines
 from mpidl.launch.settings import PLACEHOLDER, SHUTDOWN_SECONDS, ScriptLaunch
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.nodes import NodeLaunchers, NodeRendezvous
@@ -79,8 +78,6 @@ def _rank_commands(settings: ScriptLaunch, ranks: range) -> list[list[str]]:
 def _spawn(command: list[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
     try:
-        if shares_terminal():
-            return subprocess.Popen(command, env=environment)
         return subprocess.Popen(
             command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True
         )
@@ -198,14 +195,10 @@ class _LocalJob:
                 return status
         if not status:
             logger.notice(f"killing the ranks after {signal.Signals(self._canceled_by).name}")
-            if time.monotonic() > self._canceled_at + SHUTDOWN_SECONDS:
-                differences.SHUTDOWN.warn("mpidl launch")
         ranks.send(signal.SIGKILL)
         return status or 128 + self._canceled_by
 
     def _choose_timeout(self, *, is_handled: bool) -> float:
-        if differences.SHUTDOWN.is_restored:
-            return math.inf
         if self._shutdown_timeout is not None:
             return self._shutdown_timeout
         if is_handled:

@@ -2,7 +2,7 @@
 
 The supervisor writes the note "request" before each attempt. Every process that takes itself for
 rank 0 claims the note "leader", so a second claim proves that the ranks are not one job, whatever
-has separated them. Batch scripts up to 0.7.0 have no request, and their ranks check nothing.
+has separated them. If a stored batch script passes no request, its ranks check nothing.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from mpidl.compat import differences
-
 MAX_IDLE = 5  # attempts in a row without progress after which a job ends
 OUTAGE_PAUSES = (5.0, 30.0, 120.0)  # seconds before the restarts that precede a requeue
 MAX_OUTAGE_REQUEUES = 3  # without progress
@@ -123,8 +121,6 @@ def decide_restart(
         if result.outcome == "stopped" or history.attempts > max_restarts:
             return RestartDecision("end", history)
         return RestartDecision("restart", continued, falls_back)
-    if result.outcome == "exception" and differences.EXCEPTION_RESTARTS.is_restored:
-        return RestartDecision("end", history)
     # A faulty node looks like a bug, so one move comes before giving up.
     if bug and result.bad_node and result.can_resume and not history.has_excluded:
         moved = replace(history, has_excluded=True)
@@ -152,8 +148,6 @@ def _outlast(
         if history.attempts > max_restarts:
             return RestartDecision("end", history)
         return RestartDecision("restart", history, pause=max(OUTAGE_PAUSES[: history.outages]))
-    if result.outcome == "exception" and differences.EXCEPTION_RESTARTS.is_restored:
-        return RestartDecision("end", history)
     if restarts < len(OUTAGE_PAUSES) and not result.is_out_of_time:
         return RestartDecision("restart", history, pause=OUTAGE_PAUSES[restarts])
     if requeues < MAX_OUTAGE_REQUEUES:

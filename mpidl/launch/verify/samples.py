@@ -62,7 +62,7 @@ def _permutes(sampler: object) -> bool:
 
 
 def _is_same_loader(first: str, second: str) -> bool:
-    """Compare two `_Pass.loader` names. Release 0.7.0 knew lengths that are now unknown (0)."""
+    """Compare two `_Pass.loader` names. An unknown length (0) matches any stored length."""
     return first == second or f"{first.rpartition(' ')[0]} 0" == second
 
 

@@ -1,5 +1,1 @@
 """Encrypted files."""
-
-from mpidl.compat import provide_submodule_names
-
-provide_submodule_names(__name__, "files")

@@ -11,7 +11,6 @@ from typing import Any
 
 import msgspec
 
-from mpidl.compat import provide_former_names
 from mpidl.errors import DataError
 from mpidl.files import reading, write_atomically, write_file, writing
 from mpidl.security.sealing.format import ROOM, decode_header
@@ -162,6 +161,3 @@ def _complete(handle: int, path: Path, journal: Path) -> None:
     # The content is unchanged: restore the mtime so that jobs reading the file continue
     os.utime(handle, ns=(times.st_atime_ns, times.st_mtime_ns))
     journal.unlink()
-
-
-provide_former_names(__name__)

@@ -11,7 +11,6 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from mpidl.compat import provide_former_names
 from mpidl.extras import load_extra
 from mpidl.files import read_error
 from mpidl.security.sealing.format import MAC, TAG, Header, damaged_file, decode_header
@@ -226,6 +225,3 @@ def open_header(stored: bytes, path: Path | str) -> tuple[Header, FileKeys]:
     ring.check_generation(header, path)
     record_input(tuple(Recipient(entry.name, entry.key) for entry in header.recipients), path)
     return header, keys
-
-
-provide_former_names(__name__)

@@ -15,7 +15,6 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, SecurityError
 from mpidl.files import reading
 from mpidl.files.checksum_file import CHECKSUM, MANIFEST, is_plain_checksum, read_head
@@ -242,6 +241,3 @@ def _digest(algorithm: str, path: Path, start: int, stop: int) -> str:
 def _root_digest(resources: tuple[Resource, ...]) -> str:
     digests = b"".join(bytes.fromhex(resource.digest) for resource in resources)
     return hashlib.sha256(digests).hexdigest()
-
-
-provide_former_names(__name__)

@@ -1,5 +1,1 @@
 """Load generators for benchmarking a server."""
-
-from mpidl.compat import provide_submodule_names
-
-provide_submodule_names(__name__, "measure")

@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from mpidl.backend import Array
-from mpidl.compat import differences
 from mpidl.log import logger
 from mpidl.optim import Adam, AdamW, Optimizer
 from mpidl.optim.sparse import SparseAdam
@@ -29,23 +28,16 @@ class UpdateCorrections:
 
     Attributes:
         overlap: Whether each worker has two gradients in flight.
-        is_enabled: False in a run that mpidl 0.5.0 or earlier has started.
-        warns: Whether this rank has yet to warn that the updates differ from those of 0.5.0.
+        is_enabled: False if the run's stored state has uncorrected updates.
     """
 
     workers: int
     overlap: bool = False
     is_enabled: bool = True
-    warns: bool = False
 
     def __post_init__(self) -> None:
         self._factor = 1.0
         self._calls = 0
-
-    def _warn_once(self) -> None:
-        if self.warns:
-            self.warns = False
-            differences.ASYNCHRONOUS_RATES.warn("asynchronous training")
 
     def describe(
         self,
@@ -78,7 +70,6 @@ class UpdateCorrections:
         """Return the learning rate factor that compensates for averaging the nodes' models."""
         if not self.is_enabled or nodes == 1:
             return 1
-        self._warn_once()
         return nodes
 
     def look_ahead(self, optimizer: Optimizer | None) -> float:
@@ -89,8 +80,6 @@ class UpdateCorrections:
         """
         if optimizer is None or not self.is_enabled:
             return 0.0
-        if _momentum(optimizer) and self.workers > 1:
-            self._warn_once()
         return _momentum(optimizer) * (self.workers * (1 + self.overlap) - 1)
 
     def rate_factor(self, optimizer: Optimizer | None, sharers: int = 1) -> float:
@@ -102,7 +91,6 @@ class UpdateCorrections:
         if optimizer is None or type(optimizer) not in _ADAMS:
             return 1.0
         if self.is_enabled and self.workers > 1 and self._calls % ESTIMATE_EVERY == 0:
-            self._warn_once()
             noise = estimate_noise(optimizer, optimizer.count // sharers)
             self._factor = rate_factor(noise, self.workers)
         self._calls += 1

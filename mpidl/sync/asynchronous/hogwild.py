@@ -18,7 +18,6 @@ from mpidl.nn import FlatParameters, WholeStorage
 from mpidl.nn.rows import TableRows
 from mpidl.optim import SGD
 from mpidl.options import Positive, Section
-from mpidl.options.unset import Unset
 from mpidl.sync.asynchronous.mirror import HostMirror
 from mpidl.sync.asynchronous.node_average import DeferredAverage, repeat_when_due
 from mpidl.sync.asynchronous.node_rows import ChangedRows
@@ -56,17 +55,11 @@ class Hogwild(AsynchronousStrategy):
 
         Attributes:
             sparse: Update only elements with a nonzero gradient (plain SGD only).
-            average_every: Number of steps between parameter averages across nodes; 1 by default
-                with defaults = "0.8".
+            average_every: Number of steps between parameter averages across nodes; 1 by default.
         """
 
         sparse: bool = False
-        average_every: Positive = Unset.AVERAGE_EVERY
-
-        @property
-        def sets_average_every(self) -> bool:
-            """Whether the user or `defaults` has chosen `average_every`."""
-            return self.average_every is not Unset.AVERAGE_EVERY
+        average_every: Positive | None = None
 
     options: Options
 
@@ -269,7 +262,7 @@ class Hogwild(AsynchronousStrategy):
             )
 
     def _averages_due(self, steps: int) -> int:
-        return steps // (self.options.average_every * self._sharers)
+        return steps // ((self.options.average_every or 1) * self._sharers)
 
     def _average_blocking(self, rounds: int) -> None:
         """Average the nodes until this epoch has had `rounds` blocking averages."""

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from mpidl.comm.context import Context
-from mpidl.compat import differences
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
@@ -18,7 +17,7 @@ from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy
 
 Update = Callable[[float], None]
-LEGACY = "legacy_updates"  # in the state of a run that mpidl 0.5.0 or earlier has started
+UNCORRECTED = "legacy_updates"  # in the state of a run that trains without `UpdateCorrections`
 
 
 class AsynchronousStrategy(Strategy):
@@ -45,9 +44,7 @@ class AsynchronousStrategy(Strategy):
     _is_claimed = False  # whether `next_step` has begun a step that is not yet applied
     # If it returns True while this rank serves or ends its epoch, no rank gets further steps.
     _must_cancel: Callable[[], bool] = bool
-    # For servers: whether a step without gradients counts, and a callback that gets the number of
-    # gradients in this epoch so far
-    _uses_up_skipped_steps = False
+    # For servers: a callback that gets the number of gradients in this epoch so far
     _on_served_gradient: Callable[[int], None] | None = None
 
     def __init__(
@@ -60,11 +57,7 @@ class AsynchronousStrategy(Strategy):
         super().__init__(parameters, context, options, run)
         self.workers = self.training_ranks(self.options, context.size)
         self.staleness: Counter[int] = Counter()
-        self._corrections = UpdateCorrections(
-            self.workers,
-            is_enabled=not differences.ASYNCHRONOUS_RATES.is_restored,
-            warns=context.rank in (0, self.workers),  # either workers or servers apply updates
-        )
+        self._corrections = UpdateCorrections(self.workers)
 
     @classmethod
     def _features(cls, options: Any) -> ActiveFeatures:
@@ -85,13 +78,12 @@ class AsynchronousStrategy(Strategy):
     def state(self) -> RunState:
         state = super().state()
         if not self._corrections.is_enabled:
-            state.set_numbers(own=False, **{LEGACY: 1.0})
+            state.set_numbers(own=False, **{UNCORRECTED: 1.0})
         return state
 
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
-        is_legacy = state.take_number(LEGACY, 0) or differences.ASYNCHRONOUS_RATES.is_restored
-        self._corrections.is_enabled = not is_legacy
+        self._corrections.is_enabled = not state.take_number(UNCORRECTED, 0)
 
     # --- an epoch ---
     @abstractmethod

@@ -110,7 +110,6 @@ class ParameterAveraging(SynchronousStrategy):
 
     def _merge_replicas(self) -> None:
         if self._diverged:
-            self.replicas_differ = True  # subclasses written for 0.1.0 set only `_diverged`
             self.combine()
         if self.replicas_differ:
             self.average_optimizers()

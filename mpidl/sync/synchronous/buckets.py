@@ -16,7 +16,6 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.compat import provide_former_names
 from mpidl.nn import FlatParameters
 from mpidl.nn.specs import ALIGNMENT
 
@@ -234,6 +233,3 @@ class BucketTuner:
                 self.candidates, key=lambda size: float(np.median(self.times[size][2:]))
             )
         return self.current != before
-
-
-provide_former_names(__name__)

@@ -15,7 +15,6 @@ import torch
 import torch.distributed as c10d
 
 from mpidl.accelerator.gpus import accelerator_kind, device_module
-from mpidl.autoload import BACKEND
 from mpidl.collectives import Group
 from mpidl.comm import mpi
 from mpidl.comm.watchdog import bounded_in_finalize
@@ -28,6 +27,7 @@ from mpidl.torch.backend import arguments, operations
 from mpidl.torch.backend.mailbox import Port
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder, check_dense
 from mpidl.torch.backend.work import GroupWork, StreamWork, WorkQueue, seconds
+from mpidl_autoload import BACKEND
 
 Tensors = Sequence[Any]
 # A validated call: the function that runs it on the group, its inputs and its outputs.

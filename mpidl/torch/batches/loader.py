@@ -13,7 +13,6 @@ import torch
 from torch.utils.data import Subset
 
 from mpidl import distributed as dist
-from mpidl.compat import differences
 from mpidl.data.custom.hashes import SampleHash
 from mpidl.data.custom.seeding import private_generators
 from mpidl.errors import ConfigError
@@ -179,7 +178,7 @@ class SharedLoader(ResumableLoader):
             logger.warning(
                 "PyTorch's generator has the same state as before an earlier epoch, but the loader "
                 "of use_all_ranks gives its samples new seeds. To repeat their random numbers, "
-                "call torch.manual_seed directly before the epoch, or set MPIDL_COMPAT=0.4.0"
+                "call torch.manual_seed directly before the epoch"
             )
 
     def state_dict(self) -> dict[str, Any]:
@@ -255,7 +254,6 @@ def share_batches(loader: Any) -> Any:
     shared.__dict__.update(_select=select, _seeds_by_rank=False, epoch_callbacks=[])
     shared._epoch_by_seed = {}
     if not shared.is_stream:
-        shared.legacy_seeds = differences.LOADER_SEEDS.is_restored
         shared.__dict__.update(batch_sampler=RankBatches(loader.batch_sampler))
     if dist.rank():
         shared.worker_init_fn = WorkerInit(loader.worker_init_fn, dist.rank())

@@ -96,7 +96,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
 
     Attributes:
         epochs_begun: Number of iterations that were started, which selects the seeds of the next.
-        legacy_seeds: Read as mpidl 0.4.0 did, without seeds for samples or a position.
+        legacy_seeds: Whether a restored state has neither seeds for samples nor a position.
         pending_rewind: A state to load if the loader is read next, except for its generators.
         pending_epoch: A state to load in the same way if its epoch is about to begin.
         on_continue: Called once if a restored iteration continues.
@@ -347,7 +347,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         """Make the next iteration continue where `state_dict` was called; {} changes nothing."""
         if not (state := dict(state_dict)):
             return
-        if self._subclass is not None and "legacy_seeds" not in state:  # as mpidl 0.4.0 saved it
+        if self._subclass is not None and "legacy_seeds" not in state:  # only the subclass's state
             self._subclass.load(self, state)
             return
         if self._subclass is not None and state.get("subclass"):

@@ -83,7 +83,7 @@ class SubclassState:
         """Begin the restored epoch again with `read`, and discard `count` batches."""
         by_path = sources.find({})
         current = generators.capture(by_path)
-        if self._start is not None:  # mpidl 0.5.0 did not save it
+        if self._start is not None:  # a stored state may lack it
             self._unpack(loader, self._start["state"])
             unpack_generators(host_generators(), self._start["generators"])
         batches = read()

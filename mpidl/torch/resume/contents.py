@@ -159,7 +159,7 @@ class LoopContents:
         return {name: part for name, part in self.parts.items() if isinstance(part, kind)}
 
     def _stateful_loaders(self) -> dict[str, Any]:
-        """Return the copies of DataLoader subclasses that mpidl 0.4.0 saved under their names."""
+        """Return the copies of DataLoader subclasses that a file may store under their names."""
         return {
             name: loader
             for name, loader in self.loaders.items()

@@ -39,7 +39,7 @@ class OptimizerEdits:
 
     def restore(self, original: dict[str, Values] | None) -> None:
         """Take the stored values, after the optimizers have loaded their state."""
-        if original is None:  # checkpoints up to 0.8.0 have none
+        if original is None:  # a checkpoint may lack them
             return
         self.original = original
         for name, optimizer in self._optimizers.items():

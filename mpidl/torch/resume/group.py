@@ -24,9 +24,9 @@ from mpidl.comm import launcher, mpi, objects
 from mpidl.comm.binding import Cores
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.encryption import has_traffic, requested_scope
-from mpidl.compat import differences
 from mpidl.environment import CHANNEL
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 
 _WAIT_SECONDS = 20.0  # after which other processes probably do not use State
 _PMI_RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK")
@@ -101,8 +101,6 @@ class GlooCommunicator:
 def loop_context() -> Context:
     """Return the context of the ranks that save together. The first call is collective."""
     global _chosen
-    if differences.PROCESS_GROUP.is_restored:
-        return job.init()
     has_group = c10d.is_available() and c10d.is_initialized()
     if has_group and (_chosen is None or _chosen[0]() is not c10d.group.WORLD):
         context = None if _mpi_connects(c10d.get_world_size()) else _connect_gloo()
@@ -138,7 +136,8 @@ def _mpi_connects(size: int) -> bool:
 
 def _connect_gloo() -> Context:
     job.hold_environment()
-    waiting = threading.Timer(_WAIT_SECONDS, differences.PROCESS_GROUP.warn, ["State is waiting"])
+    text = "State is waiting for the other processes of the process group: each must use State"
+    waiting = threading.Timer(_WAIT_SECONDS, logger.warning, [text])
     waiting.start()
     try:
         comm: Any = GlooCommunicator()

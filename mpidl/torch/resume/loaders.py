@@ -3,40 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from functools import partial
 from typing import Any
 
-from mpidl.compat import differences
 from mpidl.messages import list_names
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.sources import registered_loaders
-
-_CONTINUES = (
-    "the loader continues after batch {} of its epoch. If the script skips finished batches "
-    "itself, it now skips them twice: set MPIDL_COMPAT=0.4.0. To resume without this warning, "
-    "write: for batch in state.iterate(loader)"
-)
-_REWINDS = (
-    "restore() has rewound the running loader to the position after batch {}, so the later batches "
-    "are repeated, even a bad one. To continue with the next batch, set MPIDL_COMPAT=0.4.0"
-)
-
-
-def _follows_compat(loader: ResumableLoader) -> bool:
-    """Return whether `MPIDL_COMPAT=0.4.0` is set, and mpidl 0.4.0 had this kind of loader."""
-    return (
-        differences.LOADER_POSITION.is_restored
-        and isinstance(loader, SharedLoader)
-        and not loader.is_stream
-    )
 
 
 def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:
     """Return whether only `State.iterate` resumes a loader; the script may skip batches itself."""
     if not isinstance(loader, SharedLoader):
         return False
-    return loader.legacy_seeds or _follows_compat(loader) or loader not in given
+    return loader.legacy_seeds or loader not in given
 
 
 class LoaderStates:
@@ -64,26 +43,17 @@ class LoaderStates:
             state["finished"] = not loader.is_in_epoch or _restarts_epoch(loader, given)
         return states
 
-    def restore(self, states: dict[str, Any] | None, *, has_loop: bool = False) -> None:
-        """Restore the result of `capture`; None for a file of mpidl 0.4.0 or earlier.
-
-        Args:
-            has_loop: Whether the script uses `State.loop`, and thus was not written for 0.4.0.
-        """
+    def restore(self, states: dict[str, Any] | None) -> None:
+        """Restore the result of `capture`; None for a file without the states of loaders."""
         loaders = registered_loaders()
         self.saved = states or {}
         self._absent = {name for name, state in self.saved.items() if state["epoch"]}
         self._absent -= loaders.keys()
         for name, loader in loaders.items():
-            is_shared = isinstance(loader, SharedLoader)
             if states is None:
-                loader.legacy_seeds = is_shared
+                loader.legacy_seeds = isinstance(loader, SharedLoader)
             elif name in states:
-                is_finished = states[name]["finished"] or _follows_compat(loader)
-                loader.load_state_dict(states[name] | {"finished": is_finished})
-            if is_shared and loader.restored_batches and not (has_loop or loader.is_stream):
-                text = _CONTINUES if loader.running_epoch is None else _REWINDS
-                loader.on_continue = partial(self._warn, text.format(loader.restored_batches))
+                loader.load_state_dict(states[name])
 
     def warn_of_omissions(self, given: dict[str, Any], *, is_iterating: bool) -> None:
         """Warn of loaders that will not resume exactly.

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain, islice
 from operator import length_hint
 from typing import Any, Generic, TypeVar
 
 import torch
 
-from mpidl.compat import differences
+from mpidl.errors import CheckpointError
 from mpidl.fleet.stopping import stops
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.order import batch_checksums, order_checks
@@ -39,7 +40,7 @@ class EpochPosition:
         start: The states of all generators when the epoch began, if it may be replayed.
         loader: The loader's `state_dict`, if it has one.
         variables: The values of the variables that were given to `State.iterate`.
-        loader_starts: The states of mpidl's loaders when the epoch began; None up to 0.5.0.
+        loader_starts: The states of mpidl's loaders when the epoch began, if they were saved.
         initial: The packed `state_dict` of another loader when the epoch began. None once that
             state has changed between two batches, which shows that it holds the position.
         first_batch: The checksums of the epoch's first batch, if it may be replayed.
@@ -156,8 +157,7 @@ class EpochIteration:
         elif self.has_custom_state:
             state = self.loader.state_dict()
             if not self.has_same_state(state):
-                if not differences.LOADER_STATE.is_restored:
-                    position.initial = None
+                position.initial = None
             elif position.initial is None and position.batches > 1:
                 position.initial = self._first_state  # it had no state before its first iteration
         if self._starts is not None:
@@ -180,9 +180,33 @@ def _continue_from_state(iteration: EpochIteration, length: int) -> Iterator[Any
         return iter(iteration.iterable)
     by_path = generators.global_generators()
     committed = generators.capture(by_path)
-    batches = iter(iteration.iterable)  # a DataLoader draws a seed, as it did before the restart
-    generators.restore(by_path, committed)
-    return batches
+
+    def open_batches() -> Iterator[Any]:
+        batches = iter(iteration.iterable)  # a DataLoader draws a seed, as before the restart
+        generators.restore(by_path, committed)
+        return batches
+
+    batches = open_batches()
+    head = list(islice(batches, 1))
+    if not (length and head and position.first_batch):
+        return chain(head, batches)
+    if batch_checksums(head[0]) != position.first_batch:
+        return chain(head, batches)
+    # The epoch's first batch has come again. Only a count shows whether the data repeats itself.
+    if 1 + sum(1 for _ in islice(batches, length)) == length:
+        raise _explain_repeats(position.batches)
+    del batches  # closing a generator may change the state
+    iteration.loader.load_state_dict(position.loader)
+    return open_batches()
+
+
+def _explain_repeats(done: int) -> CheckpointError:
+    return CheckpointError(
+        f"cannot resume after batch {done}: the loader's state_dict does not hold its position, so "
+        "the epoch starts again",
+        where="State.iterate",
+        remedy="remove state_dict from the loader, so that mpidl replays the epoch up to that batch",
+    )
 
 
 class Epochs:
@@ -228,7 +252,7 @@ class Epochs:
         iteration = EpochIteration(loader, variables)
         batches = self._open(iteration, find)
         position = iteration.position
-        if is_resumed := position.batches > 0:
+        if done := position.batches:
             variables.assign(position.variables)
             self._warn_of_restart(position, variables)
         outer = self.current
@@ -244,16 +268,21 @@ class Epochs:
         finally:
             self.current = outer
             stops.is_postponed = False
-        if (
-            is_resumed
-            and not iteration.is_resumable
-            and position.length not in (0, position.batches)
-        ):
-            self._warn(
-                f"the resumed epoch had {position.batches} batches instead of {position.length}. "
-                "If the loader's state_dict holds its position, pass the loader itself to "
-                "state.iterate; if not, set MPIDL_COMPAT=0.4.0"
+        if done and not iteration.is_resumable and position.length not in (0, position.batches):
+            self._reject_length(position, done)
+
+    def _reject_length(self, position: EpochPosition, done: int) -> None:
+        """Raise if a resumed epoch is off by its `done` batches. Other lengths may be estimates."""
+        if position.batches == position.length + done:
+            raise _explain_repeats(done)
+        what = f"the resumed epoch had {position.batches} batches instead of {position.length}"
+        if position.batches == max(position.length - done, done):
+            raise CheckpointError(
+                f"{what}, because the first {done} were skipped twice",
+                where="State.iterate",
+                remedy="pass the loader that saves its position to state.iterate, without a wrapper",
             )
+        self._warn(what)
 
     def _follow_rollbacks(self, position: EpochPosition, batches: Iterator[T]) -> Iterator[T]:
         """Yield the batches. A loop that continues after `restore` uses up that position."""
@@ -306,7 +335,7 @@ class Epochs:
         return iteration.begin(find)
 
     def _upgrade(self, position: EpochPosition, loader: Any) -> None:
-        """Complete a position of mpidl 0.5.0, which did not look into wrappers."""
+        """Complete a position that was saved without `loader_starts`."""
         position.loader_starts = replay.infer_starts(self._committed)
         state = self._committed.get(_name_of(loader))
         if state is not None and not state["legacy_seeds"]:

@@ -96,13 +96,13 @@ def skip_batches(
         loader.epochs_begun = max(loader.epochs_begun, committed[name]["epoch"])
         if starts[name].get("is_inferred") and loader.is_stream:
             warn(
-                "this epoch omits some batches: mpidl 0.5.0 did not save where the stream within "
-                "the argument of state.iterate began"
+                "this epoch omits some batches: the checkpoint does not record where the stream "
+                "within the argument of state.iterate began"
             )
     return batches, first
 
 
 def infer_starts(committed: StatesByLoader) -> StatesByLoader:
-    """Return the start of each loader's latest epoch, for a checkpoint of mpidl 0.5.0."""
+    """Return the start of each loader's latest epoch, for a position without `loader_starts`."""
     start = _EPOCH_START | {"is_inferred": True}
     return {name: state | start for name, state in committed.items() if state["epoch"]}

@@ -19,7 +19,6 @@ from mpidl.checkpoint import Snapshot, Writing, begin_writing
 from mpidl.checkpoint.snapshot.pieces import ALIGNMENT
 from mpidl.comm import objects
 from mpidl.comm.context import Context
-from mpidl.compat import differences
 from mpidl.data.loading.training import read_memory_limit
 from mpidl.environment import TRIAL
 from mpidl.patches.private import before_thread_shutdown
@@ -88,7 +87,6 @@ class CommitWriter:
         background: bool,
     ) -> None:
         """Write a file, and call `finish` on rank 0 once it is durable. Collective."""
-        background = background and not differences.BACKGROUND_COMMITS.is_restored
         copy = self._copy_if_possible(snapshot, context) if background else None
         if copy is None:
             begin_writing(path, snapshot, context, finish).finish()

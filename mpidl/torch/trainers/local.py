@@ -81,7 +81,7 @@ class LoadedWeights:
         """Restore each copy that matches the checkpoint's result of `digest_parameters`.
 
         Args:
-            digests: None for a checkpoint of mpidl 0.5.0, which is left as the hooks have made it.
+            digests: None if the checkpoint has none. The weights then stay as the hooks left them.
         """
         for name, tensor in _trainable(self._module).items():
             if digests and name in self._copies and self._copies[name].shape == tensor.shape:

@@ -193,7 +193,7 @@ def test_a_rank_that_does_not_come_is_named(mpi: Mpi) -> None:
 from mpidl.comm import launcher
 wait_for_warning(launcher.rank() == 1)
 from mpidl.comm.context import init
-init(patience=0.5)
+init(timeout=0.5)
 """
     job = finish(mpi.start("mpirun", "-n", "2", "python", "-c", code, str(mpi.run / "warned")))
     assert job.status == 0 and has_line(job.err, "MPI_Init", "0.5 s", "rank 1;"), job.err

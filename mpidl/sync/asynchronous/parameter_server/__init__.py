@@ -51,7 +51,7 @@ class ServerOptions(Section, frozen=True):
 
     @classmethod
     def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
-        """Ignore the values of all-reduce's `overlap`, which every checkpoint of 0.1.0 stores."""
+        """Ignore the values of all-reduce's `overlap`, which stored settings may contain."""
         overlap = tree.get("overlap")
         if overlap in ("thread", "layers"):
             place.note(f"sync.overlap = {overlap!r} has no effect on servers: set it to true")
@@ -248,7 +248,7 @@ class ParameterServer(ServerStrategy):
         self._master_copy_loads += 1
         number = None
         if self.worker is not None:
-            number = self.worker.next_step(uses_up_skipped=self._uses_up_skipped_steps)
+            number = self.worker.next_step()
         self._is_claimed = number is not None
         return number
 

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import mpi
 from mpidl.comm.transport import host_view
-from mpidl.log import logger
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer
 from mpidl.sync.asynchronous.corrections import UpdateCorrections, WorkerMomentum
@@ -25,7 +24,6 @@ from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Tr
 from mpidl.sync.strategy import StepScalars
 
 OUTBOX_BYTES = 64 << 20  # a server waits if its responses in flight are larger
-MANY_REPEATS = 100  # of a skipped step, after which the first server warns
 HEAD = 5  # numbers of 8 bytes; float64 is exact for counts up to 2^53
 
 
@@ -200,7 +198,6 @@ class ShardServer:
         self._lr = 0.0  # of the round
         self._budget = 0  # steps of the epoch
         self._taken = 0
-        self._has_warned = False
         self._incoming = ServerMessage(shard.length, shard.dtype)
         self._outbox: deque[tuple[RunningTransfer[None], ServerMessage]] = deque()  # oldest first
 
@@ -231,9 +228,6 @@ class ShardServer:
             worker = self._receive_request()
             if message.kind is RequestKind.ROWS and self.rows is not None:
                 self.rows.answer(worker, message.head[:3])
-                continue
-            if message.kind is RequestKind.REPEATS:
-                self._warn_of_repeats(worker)
                 continue
             if message.kind is RequestKind.PUSH:
                 pushes += 1
@@ -278,15 +272,6 @@ class ShardServer:
                 source = status.Get_source()  # MPICH 5.0 over TCP hangs with ANY_SOURCE
             self.group.comm.Recv(self._incoming.words, source, TAG, status)
         return int(status.Get_source())
-
-    def _warn_of_repeats(self, worker: int) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                f"worker {worker} has got the same step {MANY_REPEATS} times, because "
-                "parameter_server repeats a step until the loop calls optimizer.step\n"
-                '  what to do: pass defaults="0.12" to fleet.init, which uses up a skipped step'
-            )
 
     def _use(self, worker: int, message: ServerMessage) -> None:
         """Apply or accumulate a gradient, unless it is a duplicate."""
@@ -398,17 +383,13 @@ class GradientWorker:
         self._asked = False
         self.engine.open()
 
-    def next_step(self, *, uses_up_skipped: bool = False) -> int | None:
+    def next_step(self) -> int | None:
         """Wait for new parameters; return the next step's number, or None if the epoch is over.
 
-        Args:
-            uses_up_skipped: Claim a new step even if the previous one had no `push`.
+        A previous step without a `push` is used up.
         """
         if self._deliveries and self._step is not None:
-            if uses_up_skipped:
-                self._send(RequestKind.SKIP)
-            elif self._deliveries == MANY_REPEATS:
-                self._report_repeats()
+            self._send(RequestKind.SKIP)
         if not self._asked:
             self._asked = True
             self._send(RequestKind.ASK)
@@ -420,13 +401,6 @@ class GradientWorker:
             self.rows.begin_step()
         self._deliveries += 1
         return self._step
-
-    def _report_repeats(self) -> None:
-        """Let the first server warn, since any number of workers may be in this state."""
-        message = ServerMessage(0, self.parameters.dtype)
-        message.say(RequestKind.REPEATS, 0, 0.0)
-        request = self.group.comm.Isend(message.head, dest=self.first, tag=TAG)
-        await_transfer(self.engine, self.engine.start(_complete([request])), "the servers")
 
     def push(self, lr: float, local: StepScalars | None = None) -> None:
         """Send the gradients, to be used at the learning rate `lr`.

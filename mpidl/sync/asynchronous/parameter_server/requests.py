@@ -19,7 +19,6 @@ class RequestKind(IntEnum):
     ROWS = 4  # wants rows of a table, during its pass; see rows.py
     CANCEL = 5  # like DONE, and no other worker gets a further step either
     SKIP = 6  # has used up a step without a gradient, and wants the next
-    REPEATS = 7  # has got the same step many times; it expects no response
 
 
 def await_transfer(

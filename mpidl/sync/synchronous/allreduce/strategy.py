@@ -309,12 +309,11 @@ class AllReduce(SynchronousStrategy):
         self.dispatcher.restart()
 
     @property
-    def way(self) -> str:
+    def transport(self) -> str:
         """Return the transport between GPUs, and whether the host sends compressed packets."""
-        packed = super().way and self._packs_on_host
-        if packed:
+        if super().transport and self._packs_on_host:
             return "packed, through host memory"
-        return super().way
+        return super().transport
 
     def queue_exchange(self) -> None:
         """All-reduce the remaining gradient buckets, and then the loss, counts and flags."""
@@ -358,7 +357,7 @@ class AllReduce(SynchronousStrategy):
 
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
-        # A run without a compressor, or of release 0.6.0, has not stored the count.
+        # A state may lack "exchanges", as that of a run without a compressor does.
         if self.optimizer is None:
             updates = self.exchange.count
         else:
