@@ -202,8 +202,5 @@ def _settings(section: Section, *, comments: bool = False) -> list[str]:
     texts, lines = documented(type(section)), []
     for key, value in section.to_tree().items():
         lines += write_comment(texts[key]) if comments else []
-        if key == "container" and not value:  # releases up to 0.7.0 may read the same file
-            lines.append('# container = ""')
-            continue
         lines.append(f"{key} = {write_value(value)}")
     return lines

@@ -35,8 +35,8 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         folder: Working directory at submission, against which relative paths are resolved.
         submitted: Submission time in seconds since 1970.
         arguments: Arguments of the Python script.
-        state: The path prefix of the files that the job writes, in its run directory. Up to 0.6.0
-            it is empty, and they are beside `script`.
+        state: The path prefix of the files that the job writes, in its run directory. If it is
+            empty, they are beside `script`.
         mpidl: The format version, and the release that wrote the record.
     """
 

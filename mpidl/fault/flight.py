@@ -8,8 +8,8 @@ The ranks of a node share one file: a header, then all records, then a text area
 text area has the numbers of the signals received, followed by the stack traces that faulthandler
 writes. Text areas take no disk space until they are written.
 
-Releases up to 0.3.0 wrote one file for each rank, with the signals after the record and the stack
-traces in a second file. These files can still be read.
+The reader also accepts one file for each rank, with the signals after the record and the stack
+traces in a second file.
 """
 
 from __future__ import annotations
@@ -243,7 +243,7 @@ class Flight:
         causes: Ranks that caused this rank to end.
         signals: Numbers of the signals received.
         stack: Stack trace at the time of a crash, timeout or SIGTERM.
-        memory: Peak memory use in bytes; 0 if unknown (records of 0.2.0).
+        memory: Peak memory use in bytes; 0 if the record lacks it.
         totals: Seconds spent in each phase, excluding the phase in progress.
     """
 

@@ -286,8 +286,8 @@ class CausalLM(FineTunedModule):
     if the model configures one, is computed for each micro-batch.
 
     Args:
-        legacy_loss: Train as mpidl 0.5.0 did: no end token after plain text, and no router loss.
-            New runs set it to false. `FineTunedModule` describes the other arguments.
+        legacy_loss: Add no end token after plain text, and no router loss. Only stored runs set it.
+            `FineTunedModule` describes the other arguments.
         padding_free: Concatenate the records of a micro-batch instead of padding them. The loss is
             the same.
     """
@@ -303,7 +303,7 @@ class CausalLM(FineTunedModule):
         max_length: NotNegative = 0,
         truncate: bool = False,
         fields: Fields | None = None,
-        legacy_loss: bool = True,
+        legacy_loss: bool = False,
         *,
         recompute: bool = False,
         padding_free: bool = False,

@@ -94,7 +94,7 @@ class Stops:
             )
 
     def listen(self, seconds: float | None) -> None:
-        """Set the time limit, if one is given, and, in the main thread, install the signal handlers."""
+        """Set the time limit if one is given. In the main thread, install the signal handlers."""
         if seconds is not None:
             self._until = _begun + seconds
         self.catch_signals()

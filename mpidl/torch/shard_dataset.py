@@ -15,17 +15,19 @@ from torch import Tensor
 from mpidl.data.admission import open_signed
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, merge_ranges
+from mpidl.data.sources.axes import SAID
+from mpidl.data.sources.grids.space import is_unstructured, name_space
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, nearest
 from mpidl.files.outages import (
     declare_job,
 )
-from mpidl.log import logger
 
-MAX_CHANNELS = 16  # a longer last axis is taken for a spatial axis
+MAX_CHANNELS = 16  # a longer last axis without a known name is taken for a spatial axis
 _ROLE_ORDER = ("feature", "label", "other")
 
 
@@ -40,8 +42,9 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
         folder: A dataset of `mpidl shard` or `mpidl index`.
         fields: The fields to read. The default is all features, then labels, then other fields.
         transform: A function that is applied to the first field of each sample.
-        channels_first: Return images of up to 16 channels as (c, h, w), except in a forecast of
-            `mpidl index`. "axes" moves the axis that the dataset names as channels, and no other.
+        channels_first: Move the channels of a sample with three or more axes to the front, as in
+            (c, h, w). The axis names decide; without them, a last axis of up to 16 entries counts
+            as channels. "axes" means the same as True.
 
     Attributes:
         fields: The field names, in the order of a sample's tensors.
@@ -70,7 +73,7 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
                 raise ConfigError(f"has no field {name!r}", file=folder, column=name, remedy=remedy)
         self._reader.select(self.fields)
         self.transform = transform
-        self._channels = find_channel_axes(self._reader, channels_first)
+        self._channels = find_channel_axes(self._reader, channels_first=bool(channels_first))
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -92,7 +95,9 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
         for index in numbers[(numbers < -len(self)) | (numbers >= len(self))]:
             raise IndexError(f"index {index} is out of range for {len(self)} samples")
         arrays = read_indices(self._reader, numbers % len(self))
-        columns = [list(to_tensors(arrays[name], self._channels.get(name))) for name in self.fields]
+        columns = [
+            list(to_tensors(arrays[name], self._channels.get(name, ()))) for name in self.fields
+        ]
         if self.transform is not None:
             columns[0] = list(map(self.transform, columns[0]))
         return list(zip(*columns, strict=True))
@@ -110,38 +115,46 @@ def read_indices(reader: Reader, indices: Indices) -> Arrays:
     return arrays
 
 
-def find_channel_axes(reader: Reader, choice: bool | Literal["axes"]) -> dict[str, int]:
-    """Return the axis of a sample that `channels_first` moves to the front, by field."""
+def find_channel_axes(reader: Reader, *, channels_first: bool) -> dict[str, tuple[int, ...]]:
+    """Return the axes of a sample that move to the front, by field.
+
+    Axis names mean the same as in `mpidl train`. Sizes decide only if the names do not.
+    """
+    if not channels_first:
+        return {}
     manifest = reader.manifest
-    plan = manifest.plan or OPEN
-    # Programs for datasets that earlier releases could create rely on the guess from the sizes.
-    has_options = plan.files and (plan.files.axes or "channels" in plan.files.options)
-    is_new = (manifest.in_place and has_options) or (plan.series and plan.series.within)
-    axes: dict[str, int] = {}
+    named = name_space(manifest, manifest.fields, staggered=True)
+    axes: dict[str, tuple[int, ...]] = {}
     for name, field in reader.fields.items():
-        if not choice or field.ragged or len(field.shape) < 3:
+        if field.ragged or len(field.shape) < 3:
             continue
-        names = field.axis_names or ()
-        named = names.index("channel") if "channel" in names else None
-        is_known = bool(set(names) - {"other", "time"})
-        is_forecast = manifest.in_place and manifest.windows and not is_new
-        if is_known and (choice == "axes" or is_new):
-            axes |= {} if named is None else {name: named}
-        elif field.shape[-1] <= MAX_CHANNELS and not is_forecast:
-            axes[name] = len(field.shape) - 1
-            if is_known and names[-1] in ("time", "y", "x"):
-                logger.shared_warning(
-                    f"{name!r} in {reader.folder} is ({', '.join(names)}), but its short last axis "
-                    'is moved first as if it held channels; channels_first="axes" follows the names'
-                )
+        if name in named:
+            meanings = enumerate(named[name].axis_names or ())
+            axes[name] = tuple(axis for axis, meaning in meanings if meaning == "channel")
+        elif _may_end_in_channels(manifest, name):
+            axes[name] = (len(field.shape) - 1,)
     return axes
 
 
-def to_tensors(array: NDArray[Any] | Ragged, channels: int | None) -> Tensor | list[Tensor]:
+def _may_end_in_channels(manifest: Manifest, name: str) -> bool:
+    """Return whether a field's last axis is short, and nothing gives it another meaning."""
+    field = manifest.fields[name]
+    if (field.axis_names or ("other",))[-1] not in ("other", "channel"):
+        return False
+    is_declared = (manifest.plan or OPEN).array(name).why == SAID
+    is_indexed_forecast = manifest.in_place and manifest.windows
+    if is_declared or is_indexed_forecast or is_unstructured(manifest, name):
+        return False
+    return field.shape[-1] <= MAX_CHANNELS
+
+
+def to_tensors(array: NDArray[Any] | Ragged, channels: Sequence[int]) -> Tensor | list[Tensor]:
     """Return samples as a tensor that may share their memory, or as a list of copies if ragged."""
     if isinstance(array, Ragged):
         return [torch.from_numpy(np.array(sample)) for sample in array]
     if array.dtype in (np.uint16, np.uint32, np.uint64):
         array = array.astype(np.int64)
     tensor = torch.from_numpy(array)
-    return tensor if channels is None else tensor.movedim(channels + 1, 1)
+    if not channels:
+        return tensor
+    return tensor.movedim([axis + 1 for axis in channels], list(range(1, len(channels) + 1)))

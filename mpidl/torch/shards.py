@@ -103,7 +103,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         # What else defines the order. A restored state may lack either key.
         self._order = {"blocks": 1, "window": window or 0}
         self._initial_order = self._order
-        self._channels = find_channel_axes(self._reader, channels_first)
+        self._channels = find_channel_axes(self._reader, channels_first=bool(channels_first))
         self._steps = self._build_sampler().steps
         self._loader: Loader | None = None
         self._process = os.getpid()
@@ -145,7 +145,9 @@ class Shards(IterableDataset):  # type: ignore[misc]
                         self.step += 1
                         position = (self.epoch, self.step)
                         self._reached = position
-                        yield tuple(to_tensors(a, self._channels.get(n)) for n, a in arrays.items())
+                        yield tuple(
+                            to_tensors(a, self._channels.get(n, ())) for n, a in arrays.items()
+                        )
                         self._unused.pop(position[0], None)  # a look does not ask for more
                         if iteration != self._iterations:
                             if not self._return_to(*position):

@@ -468,7 +468,7 @@ class State:
                 steps = self._saved_loop["steps"] if self._saved_loop else 0
                 self._verification.expect(_decode(entries, FINGERPRINT), context.rank, steps)
             loaders = _decode(stored.local or entries, LOADERS)
-            self._loaders.restore(loaders, has_loop=self._saved_loop is not None)
+            self._loaders.restore(loaders)
         active = exchanges_of(self._contents.parameters())
         exchanges.restart(active)
         with context.fail_together(activity):

@@ -34,7 +34,7 @@ from mpidl.files.threads import OptionalThread
 from mpidl.log import logger
 
 MAGIC = b"mpidlNF2"
-FORMER_MAGIC = b"mpidlNF1"
+FLAT_HASH_MAGIC = b"mpidlNF1"  # only read: the checksum covers the data, not its blocks' digests
 HEAD = struct.Struct("<8sQ32s")  # magic, length of the contents, checksum of all that follows
 PREFIX = "mpidl-state-"
 SPARE = 32 << 20  # bytes of a node's memory that stay free: MPI needs some
@@ -118,7 +118,7 @@ def read_snapshot(path: Path) -> Snapshot:
     """
     with path.open("rb") as file:
         head, size = file.read(HEAD.size), os.fstat(file.fileno()).st_size
-        if len(head) < HEAD.size or not head.startswith((MAGIC, FORMER_MAGIC)):
+        if len(head) < HEAD.size or not head.startswith((MAGIC, FLAT_HASH_MAGIC)):
             raise damaged(path, "is not a snapshot of an mpidl run")
         magic, length, expected = HEAD.unpack(head)
         if length > size - HEAD.size:
@@ -138,7 +138,7 @@ def _compute_checksum(magic: bytes, contents: bytes, memory: Bytes) -> bytes:
     digest = hashlib.sha256(contents)
     for start in range(0, len(memory), WINDOW):
         window = memory[start : start + WINDOW]
-        digest.update(window.data if magic == FORMER_MAGIC else hash_blocks(window))
+        digest.update(window.data if magic == FLAT_HASH_MAGIC else hash_blocks(window))
     return digest.digest()
 
 

@@ -136,7 +136,7 @@ class Slurm(Scheduler):
     def recall_cluster(self, script: str) -> None:
         try:
             self.cluster = Path(f"{script}.cluster").read_text().strip()
-        except FileNotFoundError:  # not submitted yet, or by a release up to 0.9.0
+        except FileNotFoundError:  # not submitted yet, or stored without this file
             self.select_cluster(*_read_script(script))
 
     def parent_task(self) -> str:

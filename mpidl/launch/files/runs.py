@@ -81,7 +81,7 @@ class PatternRuns:
         return find_run_folder(self._patterns, checkpoint) if self.has_run_folders else ""
 
     def folders_of(self, record: RunRecord) -> Collection[str]:
-        """Return the folders that a run owns. A record without `lock` lists only its checkpoints."""
+        """Return the folders that a run owns. A record without `lock` lists only its files."""
         if record.lock:
             return record.folders
         return {self.folder_of(saved.path) for saved in record.checkpoints[-1:]}

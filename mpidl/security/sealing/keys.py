@@ -344,7 +344,7 @@ class Keyring:
         """Reject a header that is older than this user's last change of the file's recipients."""
         if not self._generations:
             return
-        # Earlier releases noted the identity alone, which every copy of a file shares
+        # A stored entry may name the identity alone, which every copy of a file shares
         entries = header.identity.hex(), *_generation_entries(header, where)
         known = max(self._generations.get(entry, 0) for entry in entries)
         if header.generation < known:

@@ -47,7 +47,7 @@ class Endpoint(msgspec.Struct, frozen=True):
         started: Start time in UTC, in ISO 8601 format.
         fingerprint: SHA-256 of the server's certificate; "" if it does not use TLS.
         token_file: Path of a file with a bearer token that local clients may use, or "".
-        instance: A random id of this server process; "" up to release 0.7.0.
+        instance: A random id of this server process; "" if the file has none.
     """
 
     host: Host

@@ -131,7 +131,7 @@ class Loaded(msgspec.Struct, frozen=True):
         processor: The files of a transformers model's tokenizer, if the model generates text.
         no_text: The reason why the model does not generate text.
         origin: The source of `inputs`.
-        step_spec: `spec` for a custom step on a stored dataset. Clients of 0.13.0 reject it there.
+        step_spec: `spec` for a custom step on a stored dataset. Only clients apply it.
     """
 
     inputs: tuple[TensorSpec, ...]

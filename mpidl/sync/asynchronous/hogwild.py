@@ -80,6 +80,7 @@ class Hogwild(AsynchronousStrategy):
     ) -> None:
         super().__init__(parameters, context, options, run)
         self.node: Any = self.group.node_comm
+        self._interval = self.options.average_every or 1
         self.leads = self.node.Get_rank() == 0
         self.leaders = split_leaders(self.group) if self.group.node_count > 1 else None
         self._engine = ProgressEngine(context, self.group)
@@ -149,7 +150,7 @@ class Hogwild(AsynchronousStrategy):
         if self.leaders is None:
             return
         if not self._engine.is_threaded:
-            self._round_limit = budget // self.workers // self.options.average_every
+            self._round_limit = budget // self.workers // self._interval
             return
         averages = repeat_when_due(
             self._average_nodes,
@@ -262,7 +263,7 @@ class Hogwild(AsynchronousStrategy):
             )
 
     def _averages_due(self, steps: int) -> int:
-        return steps // ((self.options.average_every or 1) * self._sharers)
+        return steps // (self._interval * self._sharers)
 
     def _average_blocking(self, rounds: int) -> None:
         """Average the nodes until this epoch has had `rounds` blocking averages."""

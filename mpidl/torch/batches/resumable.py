@@ -99,14 +99,12 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         legacy_seeds: Whether a restored state has neither seeds for samples nor a position.
         pending_rewind: A state to load if the loader is read next, except for its generators.
         pending_epoch: A state to load in the same way if its epoch is about to begin.
-        on_continue: Called once if a restored iteration continues.
     """
 
     epochs_begun = 0
     legacy_seeds = False
     pending_rewind: dict[str, Any] | None = None
     pending_epoch: dict[str, Any] | None = None
-    on_continue: Callable[[], None] | None = None
     _subclass: SubclassState | None = None
     _iterations: WeakKeyDictionary[Any, list[LoaderEpoch]]
     _sample_seed: int | None = None
@@ -128,7 +126,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the attributes to pickle or copy, without the iterations in progress."""
-        state = vars(self) | {LOADER_ITERATOR_KEY: None, "_is_finished": True, "on_continue": None}
+        state = vars(self) | {LOADER_ITERATOR_KEY: None, "_is_finished": True}
         state["_requests"] = self._requests.without_epoch()
         state.pop("_iterations", None)
         if not self.is_stream:
@@ -205,9 +203,6 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             slot[0], batches = self._open()
 
     def _deliver(self, epoch: LoaderEpoch, batches: Iterator[Any]) -> Iterator[Any]:
-        if self.on_continue is not None:
-            self.on_continue()
-            self.on_continue = None
         for batch in batches:
             epoch.advance()
             yield batch
@@ -353,7 +348,6 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         if self._subclass is not None and state.get("subclass"):
             self._subclass.restore(self, state["subclass"])
         self.pending_rewind = None
-        self.on_continue = None
         self._sample_seed, self.epochs_begun = state["seed"], state["epoch"]
         self.legacy_seeds, self._latest, self._is_finished = state["legacy_seeds"], None, True
         unpack_generators(self._sampler_generators(), state["generators"])

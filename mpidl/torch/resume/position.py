@@ -205,7 +205,7 @@ def _explain_repeats(done: int) -> CheckpointError:
         f"cannot resume after batch {done}: the loader's state_dict does not hold its position, so "
         "the epoch starts again",
         where="State.iterate",
-        remedy="remove state_dict from the loader, so that mpidl replays the epoch up to that batch",
+        remedy="remove the loader's state_dict method, so that the epoch is replayed",
     )
 
 
@@ -280,7 +280,7 @@ class Epochs:
             raise CheckpointError(
                 f"{what}, because the first {done} were skipped twice",
                 where="State.iterate",
-                remedy="pass the loader that saves its position to state.iterate, without a wrapper",
+                remedy="pass the loader that saves its position itself to state.iterate",
             )
         self._warn(what)
 
