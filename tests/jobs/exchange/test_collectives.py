@@ -192,7 +192,7 @@ assert algorithm_for("auto", x, get_group(dist.groups.world().group().comm)) is 
 
 def test_bench_prints_the_documented_json(tmp_path: Path) -> None:
     options = ["--largest-mib", "0.01", "--seconds", "0.05", "--plot", str(tmp_path / "plot.png")]
-    names = "--algorithms=auto,ring,native,gloo"
+    names = "--algorithms=auto,ring,native"
     ended = mpidl(2, "bench", "collectives", "--json", names, *options)
     assert ended.status == 0, ended.err
     rows = ended.result["results"]

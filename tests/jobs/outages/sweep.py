@@ -27,7 +27,6 @@ from tests.jobs.outages.injector import PLAN, call_with_injector, set_plan
 JOBS = ("train", "state", "predict")
 NEEDS_SPACE = ("create", "write", "sync", "resize", "mkdir", "close")
 SETTINGS = """
-defaults = "0.9"
 model = {name = "mlp", hidden = [300], frozen = ["dense1*"]}
 optim = {name = "adam", lr = 0.01}
 train = {epochs = 2, global_batch = 16, log_every = 4, output = "fs/run"}

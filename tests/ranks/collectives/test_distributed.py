@@ -273,14 +273,6 @@ def test_reduce_leaves_the_arrays_of_other_ranks_unchanged(monkeypatch):
     np.testing.assert_array_equal(array, 1 if dist.rank() else dist.size())
 
 
-def test_send_takes_its_deprecated_keyword() -> None:
-    if dist.rank() == 0:
-        with pytest.warns(DeprecationWarning, match="dest"):
-            dist.send(np.ones(1), to=1)
-    else:
-        assert dist.recv(np.zeros(1), 0) == 1
-
-
 @pytest.mark.parametrize("gather", [dist.gather, dist.all_gather])
 def test_a_gather_of_different_lengths(gather):
     with pytest.raises(CollectiveError, match=r"7 from each.*4 from each") as caught:

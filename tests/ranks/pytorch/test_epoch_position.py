@@ -7,6 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
+from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.torch.resume.position import EpochIteration  # noqa: E402
 from tests.support.pytorch.datasets import Augmented, Counting  # noqa: E402
 from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
@@ -37,7 +38,6 @@ pytestmark = [
 def test_a_wrapped_loader_resumes_exactly(loader, wrapper, is_given, shared_folder, capfd):
     check_resuming(shared_folder, LOADERS[loader], wrapper, is_given=is_given)
     printed = capfd.readouterr().err
-    assert "MPIDL_COMPAT" not in printed
     assert wrapper not in ("bare", "tqdm") or "discarding" not in printed
 
 
@@ -50,13 +50,11 @@ def test_a_custom_state_resumes_with_and_without_a_position(loader, wrapper, sha
 
 
 @pytest.mark.slow
-def test_a_state_that_only_looks_like_a_position_is_reported(shared_folder, capfd, monkeypatch):
+def test_a_state_that_only_looks_like_a_position_is_refused(shared_folder):
     attempt(shared_folder / "default", BatchCounter, "bare", 2)
-    attempt(shared_folder / "default", BatchCounter, "bare")
-    assert hvd.rank() or "MPIDL_COMPAT" in capfd.readouterr().err
+    with pytest.raises(CheckpointError, match="state_dict"):
+        attempt(shared_folder / "default", BatchCounter, "bare")
     check_resuming(shared_folder / "wrapped", BatchCounter, "tqdm", [2])
-    monkeypatch.setenv("MPIDL_COMPAT", "0.4.0")
-    check_resuming(shared_folder, BatchCounter, "bare", [2])
 
 
 @pytest.mark.slow
@@ -77,23 +75,16 @@ def numbered(folder):
     return loader, hvd.State(folder, loader=loader)
 
 
-@pytest.mark.parametrize(("compat", "expected"), [("", [2, 3, 4]), ("0.4.0", [0, 1, 2, 3, 4])])
-def test_a_restored_loader_warns_or_starts_again(
-    compat, expected, shared_folder, capfd, monkeypatch
-):
+def test_a_restored_loader_continues(shared_folder):
     loader, state = numbered(shared_folder)
     for batch in loader:
         if batch[0] == 1:
             state.commit()
-    monkeypatch.setenv("MPIDL_COMPAT", compat)
     state.restore()
-    assert [batch[0] for batch in loader] == expected
-    assert hvd.rank() or ("twice" in capfd.readouterr().err) != bool(compat)
+    assert [batch[0] for batch in loader] == [2, 3, 4]
 
 
-@pytest.mark.parametrize(("compat", "after"), [("", [2, 3, 4]), ("0.4.0", [4])])
-def test_a_rollback_warns_or_continues(compat, after, shared_folder, capfd, monkeypatch):
-    monkeypatch.setenv("MPIDL_COMPAT", compat)
+def test_a_rollback_repeats_the_batches_since_the_commit(shared_folder):
     loader, state = numbered(shared_folder)
     seen = []
     for _ in range(2):
@@ -104,8 +95,7 @@ def test_a_rollback_warns_or_continues(compat, after, shared_folder, capfd, monk
                 state.commit()
             elif len(seen) == 4:
                 state.restore()
-    assert seen == [0, 1, 2, 3, *after, 0, 1, 2, 3, 4]
-    assert hvd.rank() or ("rewound" in capfd.readouterr().err) != bool(compat)
+    assert seen == [0, 1, 2, 3, 2, 3, 4, 0, 1, 2, 3, 4]
 
 
 def read(loader, number=None):
@@ -129,7 +119,7 @@ def test_a_validation_seed_does_not_freeze_the_augmentation_of_training(capfd):
     first, second = (hvd.share_batches(DataLoader(Augmented(), 6)) for _ in range(2))
     before, after = ([read(first, 7), read(second), read(training)] for _ in range(2))
     assert before[:2] == after[:2] and before[2] != after[2]
-    assert hvd.rank() or "MPIDL_COMPAT" in capfd.readouterr().err
+    assert hvd.rank() or "torch.manual_seed" in capfd.readouterr().err
 
 
 def test_a_subclass_with_a_state_keeps_its_preprocessing():

@@ -140,8 +140,7 @@ def test_a_programs_save_keeps_the_values(read_log):
         assert train(optimizer, folder=None) == {}
 
 
-@pytest.mark.parametrize("defaults", [None, "0.12"])
-def test_rank_0_keeps_its_values_on_other_rank_counts(defaults, context, read_log):
+def test_rank_0_keeps_its_values_on_other_rank_counts(context, read_log):
     def update(values):
         values["each"] = values.get("each", 0) + 1 + context.rank
         if context.is_root:
@@ -150,12 +149,12 @@ def test_rank_0_keeps_its_values_on_other_rank_counts(defaults, context, read_lo
     for epochs, size in enumerate([1, 2, 2, 1], 1):
         with first_ranks(context, size) as comm:
             if comm:
-                fleet.init(comm=comm, defaults=defaults)
+                fleet.init(comm=comm)
                 with build() as optimizer:
                     values = train(optimizer, epochs=epochs, after=update)
     log = read_log()
-    assert "first" not in log and ("loses its 'each'" in log) != bool(defaults)
-    assert not context.is_root or values == {"first": 4, "each": 4 if defaults else 1}
+    assert "first" not in log and "only rank 0 gets its 'each'" in log
+    assert not context.is_root or values == {"first": 4, "each": 4}
 
 
 def test_a_schedule_survives_two_restarts_between_its_updates():
@@ -265,12 +264,9 @@ def test_only_changed_data_get_a_warning(context, read_log):
         assert read_log().count("of 'y' differs") == 1
 
 
-@pytest.mark.parametrize(
-    ("defaults", "asks", "saved"),
-    [(None, False, 1), (None, True, 1), ("0.12", False, 4), ("0.12", True, 1)],
-)
-def test_a_break_in_the_step_of_a_stop(defaults, asks, saved, read_log):
-    fleet.init(defaults=defaults)
+@pytest.mark.parametrize(("asks", "saved"), [(False, 4), (True, 1)])
+def test_a_break_in_the_step_of_a_stop(asks, saved):
+    fleet.init()
     with build() as optimizer:
         with pytest.raises(SystemExit):
             for epoch in optimizer.iterate_epochs("data", 12, epochs=2, folder="run"):
@@ -280,7 +276,6 @@ def test_a_break_in_the_step_of_a_stop(defaults, asks, saved, read_log):
                     if not asks or sums.stop:
                         break
         assert optimizer.resume("run").step == saved
-    assert read_log().count("skips no step") == (not defaults and not asks)
 
 
 @pytest.mark.ranks(3)
@@ -290,7 +285,7 @@ def test_a_break_in_the_step_of_a_stop(defaults, asks, saved, read_log):
     "options", [{}, {"staleness": 0}, {"staleness": 1}, {"overlap": True}, {"servers": 2}]
 )
 def test_a_server_uses_up_a_skipped_step(options, context):
-    fleet.init("parameter_server", defaults="0.12", **options)
+    fleet.init("parameter_server", **options)
     steps, taken = [], 0
     with build() as optimizer:
         for epoch in optimizer.iterate_epochs("data", 6, epochs=2):
@@ -303,33 +298,22 @@ def test_a_server_uses_up_a_skipped_step(options, context):
     assert sorted(context.comm.allreduce(steps)) == sorted([*range(16)] * fleet.worker_num())
 
 
-@pytest.mark.ranks(3)
-def test_without_defaults_many_repeats_get_one_warning(read_log):
-    fleet.init("parameter_server")
-    with build() as optimizer:
-        steps = [step for _, step in zip(range(250), optimizer.iterate_steps(3), strict=False)]
-    assert len(set(steps)) <= 1 and read_log().count("the same step") == 1
-
-
 @pytest.mark.parametrize(
     "options", [{"strategy": "gossip"}, {"strategy": "local_sgd"}, {"compression": "topk"}]
 )
-def test_the_defaults_select_the_recipe(options, read_log):
+def test_a_loop_gets_the_recipe(options, read_log):
     def fit(**more):
         fleet.init(**options, **more)
         with build() as optimizer:
             train(optimizer, epochs=5, folder=None)
         return optimizer.values().tobytes(), read_log()
 
-    plain, log = fit()
-    assert log.count("defaults = ") == 1
+    plain, _ = fit(recipe=False)
+    values, log = fit()
     steps = int(20 * fleet.ranks.chosen()._recipe_warmup)
-    values, log = fit(defaults="0.12")
     assert values == fit(recipe=True, warmup_steps=steps)[0]
     assert log.count("\n") == log.count("Adam's learning rate") == ("strategy" in options)
-    assert fit(defaults="0.12", recipe=False)[0] == plain
-    with raises(ConfigError, setting="defaults"):
-        fleet.init(defaults="0.1.2")
+    assert values != plain
 
 
 def test_a_dropped_optimizer_needs_no_garbage_collection():

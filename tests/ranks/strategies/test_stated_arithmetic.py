@@ -46,13 +46,12 @@ def train(model, rule):
 
 @pytest.mark.parametrize("strategy", ["parameter_server", "one_sided_server"])
 def test_the_stated_divisor_is_the_one_that_is_applied(strategy, logged):
-    fleet.init(strategy, defaults="0.14")
+    fleet.init(strategy)
     distance = train(build(), partial(optim.SGD, momentum=0))
     (divisor,) = re.findall(r"lr / (\d+)", "\n".join(logged()))
     assert distance == pytest.approx(6 * 2 * 0.5 / int(divisor), rel=1e-5)  # two workers
 
 
-@pytest.mark.parametrize("defaults", [None, "0.14"])
 @pytest.mark.parametrize(
     ("strategy", "rule", "terms"),
     [
@@ -65,17 +64,16 @@ def test_the_stated_divisor_is_the_one_that_is_applied(strategy, logged):
         ("parameter_server", optim.Adam, ["lr / 2", "up to 1.41", "momentum"]),
     ],
 )
-def test_a_scaled_learning_rate_is_stated_once(strategy, rule, terms, defaults, logged):
-    fleet.init(strategy, defaults=defaults)
+def test_a_scaled_learning_rate_is_stated_once(strategy, rule, terms, logged):
+    fleet.init(strategy)
     train(build(), rule)
     texts = logged()
     lines = [text for text in texts if text.startswith(f"{strategy}:")]
     assert len(lines) == bool(terms) and all(term in lines[0] for term in terms)
-    assert not defaults or not any("MPIDL_COMPAT" in text for text in texts)
 
 
 def test_the_recipe_of_local_steps_is_stated(logged):
-    fleet.init("local_sgd", defaults="0.14")
+    fleet.init("local_sgd")
     train(build(), optim.Adam)
     assert sum("up to 1.73" in text for text in logged()) == 1
 
@@ -89,7 +87,7 @@ def test_a_batch_norm_that_joins_ranks_is_stated(loop, synchronized, logged, con
         for _ in range(2):
             model.forward(np.eye(3), train=True)
     else:
-        fleet.init(loop, defaults="0.14")
+        fleet.init(loop)
         train(model, optim.SGD)
     count = sum("'batch_norm1' joins the samples of 3 ranks" in text for text in logged())
     assert count == (synchronized and loop != "hogwild")
@@ -106,7 +104,7 @@ def test_the_same_model_includes_its_scaling(part, logged, context, tmp_path):
         context.bcast_object(str(tmp_path / "m.h5"), str), model, scaling, comm=context
     )
     assert [part in text and "rank 2" in text for text in logged()] == [True] * (part != "nothing")
-    fleet.init(defaults="0.14")
+    fleet.init()
     sgd = optim.SGD(model.parameters, model.ops)
     fleet.distributed_optimizer(sgd, model, normalization=scaling).close()
     assert sum("different scalings" in text for text in logged()) == (part in ("input", "target"))
@@ -123,7 +121,7 @@ def test_the_same_model_includes_its_scaling(part, logged, context, tmp_path):
 
 
 def test_what_cannot_be_pickled_names_its_replacement(logged):
-    fleet.init(defaults="0.14")
+    fleet.init()
     model = build()
     adam = optim.Adam(model.parameters, model.ops)
     for part in (model, model.parameters, model.ops, adam, mpidl.Normalization(model)):

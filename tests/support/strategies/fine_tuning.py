@@ -21,7 +21,7 @@ X = np.sort(np.random.default_rng(0).normal(size=(43, 3)).astype("f4"), axis=0)
 Y = np.sin(X[:, :1])
 PRETRAINED = np.random.default_rng(1).normal(size=(3, 5)).astype("f4")
 EPOCH_STEPS = 8  # the last batch leaves ranks empty
-FEATURES = "frozen pretrained second norm dropout plateau early break continue defaults"
+FEATURES = "frozen pretrained second norm dropout plateau early break continue"
 
 
 def write_samples(folder="data", factor=1):
@@ -47,8 +47,6 @@ class FineTuning:
         self.has = {name for name in FEATURES.split() if rng.random() < 0.6}
         if not self.is_synchronous and self.strategy != "hogwild":
             self.has -= {"second"}
-        if "break" in self.has or (self.strategy == "parameter_server" and "continue" in self.has):
-            self.has |= {"defaults"}
         self.options = {"stage": int(rng.integers(1, 3))} if self.strategy == "zero" else {}
         self.every_steps = int(rng.choice([0, 3, 5]))
         self.last_step = int(rng.integers(2, EPOCH_STEPS))
@@ -81,8 +79,7 @@ class FineTuning:
 
     def run(self, folder, on_event=lambda: None, comm=None):
         """Train or resume, and write the final and the best networks. Return the loop's values."""
-        defaults = "0.12" if "defaults" in self.has else None
-        fleet.init(self.strategy, comm=comm, defaults=defaults, **self.options)
+        fleet.init(self.strategy, comm=comm, **self.options)
         replace = Path.replace
 
         def observed(path, target):

@@ -110,7 +110,7 @@ def test_a_script_that_does_not_save_is_started_once(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["", "--hang-timeout=600", "stored by 0.4.0"])
+@pytest.mark.parametrize("options", ["", "--hang-timeout=600"])
 def test_a_job_without_new_options_keeps_its_environment(
     options: str, stand_ins: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,11 +122,10 @@ def test_a_job_without_new_options_keeps_its_environment(
     )
     Path("a.py").symlink_to("real/a.py")
     words = ["mpidl", "launch", "--job-notes=notes", *options.split(), "a.py"]
-    words = ["mpidl.cluster.start", "notes", "a.py"] if " " in options else words
     done = finish(start_ranks(2, "env", "-u", "OMP_NUM_THREADS", sys.executable, "-m", *words))
     is_new = options.startswith("--")
-    folder = stand_ins.resolve() / ("real" if is_new else "")
-    assert done.out.count(f"{' ' not in options} {is_new} {is_new} {folder}") == 2, done
+    folder = stand_ins.resolve() / "real"
+    assert done.out.count(f"True {is_new} {is_new} {folder}") == 2, done
 
 
 @pytest.mark.ci

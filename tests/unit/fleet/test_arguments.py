@@ -51,12 +51,6 @@ def test_init_gives_each_rank_its_role():
     assert run_program((0, 0, 0), run) == [1, 2, 2]
 
 
-def test_deprecated_options_are_translated():
-    assert ranks.rename_options("gossip", {"period": 2}) == {"strategy": "gossip", "period": 2}
-    with pytest.warns(DeprecationWarning, match="mode"):
-        assert ranks.rename_options("gossip", {"mode": "async"}) == {"strategy": "async_gossip"}
-
-
 def test_only_flags_that_leave_the_result_unchanged_are_accepted():
     for name, harmless, other in [
         ("amp", False, True),
@@ -218,7 +212,7 @@ def test_settings_that_a_loop_cannot_honor_are_named_once(tmp_path, capfd):
     def run(context):
         model = build().model
         fleet.DistributedOptimizer(optim.SGD(model.parameters, model.ops), model, micro_batches=3)
-        fleet.init("gossip", defaults="0.12")
+        fleet.init("gossip")
         optimizer = fleet.distributed_optimizer(optim.Adam(model.parameters, model.ops), model)
         for _ in range(2):
             optimizer.step(0.1, count=1)
@@ -240,10 +234,9 @@ def test_settings_that_a_loop_cannot_honor_are_named_once(tmp_path, capfd):
     assert [*map(log.count, ("micro_batches=3", "has no warmup", "epoch_steps=2"))] == [1, 1, 1]
 
 
-@pytest.mark.parametrize("defaults", [None, "0.12"])
-def test_a_call_without_a_time_limit_after_one_with_it(defaults, capfd):
+def test_a_call_without_a_time_limit_keeps_the_earlier_one(capfd):
     def run(context):
-        fleet.init(defaults=defaults)
+        fleet.init()
         fleet.should_stop(after=0)
         fleet.should_stop(after=float("inf"))
         assert not fleet.should_stop(comm=context)
@@ -253,8 +246,7 @@ def test_a_call_without_a_time_limit_after_one_with_it(defaults, capfd):
             answer = fleet.should_stop(comm=context)
         return answer
 
-    assert run_program((0, 0), run) == [bool(defaults)] * 2
-    assert capfd.readouterr().err.count("removes the time limit") == (not defaults)
+    assert run_program((0, 0), run) == [True] * 2
 
 
 def test_ranks_need_no_home_directory_for_the_tuning_table(monkeypatch):

@@ -62,8 +62,8 @@ def test_the_recipe_depends_on_the_optimizer():
     def run(context):
         fleet.init("local_sgd")
         for rule, name in (optim.SGD, "sgd"), (optim.LAMB, "adam"):
-            config = saving.configure_loop(build(rule).optimizer, fleet.ranks.chosen(), "0.12")
-            assert (config.optim.name, config.defaults) == (name, "0.12")
+            config = saving.configure_loop(build(rule).optimizer, fleet.ranks.chosen())
+            assert config.optim.name == name
 
     run_program((0,), run)
 
@@ -235,14 +235,12 @@ def test_a_value_of_some_ranks_is_not_mistaken_for_rank_0s(capfd):
             finish_loop(optimizer, "run", **{"some": context.rank} if context.rank < 2 else {})
 
     def resume(context):
-        fleet.init(defaults="0.12")
+        fleet.init()
         optimizer = build()
         optimizer.resume("run")
         return optimizer.loop_values
 
     run_program((0, 0, 0), save)
-    assert run_program((0, 0), lambda _: finish_loop(build(), "run")) == [{}, {}]
-    assert capfd.readouterr().err.count("loses its 'some'") == 1
     assert run_program((0, 0), resume) == [{"some": 0}, {}]
     assert capfd.readouterr().err.count("only rank 0 gets its 'some'") == 1
 

@@ -54,7 +54,7 @@ def test_after_closing_each_rank_has_a_model_of_its_own(settings):
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_notes_that_concern_several_workers(ranks, capfd):
     def run(context):
-        fleet.init("gossip", defaults="0.12")
+        fleet.init("gossip")
         build(optim.Adam).step(0.1, count=1)
         fleet.init("hogwild")
         optimizer = build()
@@ -103,13 +103,13 @@ def test_a_server_counts_the_steps_of_the_loop(tmp_path, monkeypatch):
     assert served[:3] == [1, 2, 1] and served[-1] == 3
 
 
-@pytest.mark.parametrize("source", ["none", "should_stop", "sums", "earlier defaults"])
-def test_a_break_that_may_answer_a_stop_skips_no_step(tmp_path, source, capfd):
+@pytest.mark.parametrize("source", ["none", "should_stop", "sums"])
+def test_a_break_that_may_answer_a_stop_skips_no_step(tmp_path, source):
     def iterate(optimizer):
         return optimizer.iterate_epochs(tmp_path / "data", 2, epochs=2, folder=tmp_path / "run")
 
     def stop(context):
-        fleet.init(defaults=None if source == "earlier defaults" else "0.12")
+        fleet.init()
         optimizer = build()
         with pytest.raises(SystemExit):
             for epoch in iterate(optimizer):
@@ -125,7 +125,6 @@ def test_a_break_that_may_answer_a_stop_skips_no_step(tmp_path, source, capfd):
 
     run_program((0, 0), stop)
     assert run_program((0, 0), resume)[0] == [*range(3 if source == "none" else 1, 6)]
-    assert capfd.readouterr().err.count("skips no step") == (source == "earlier defaults")
 
 
 def test_an_untouched_model_is_initialized_with_the_seed():

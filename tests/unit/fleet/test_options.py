@@ -11,7 +11,6 @@ import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl import data, fleet, nn, optim
 from mpidl.comm import phases
-from mpidl.compat.differences import Difference
 from mpidl.data.schema.field import Statistics
 from mpidl.errors import ConfigError
 from mpidl.files import outages
@@ -42,17 +41,14 @@ def test_a_valid_timeout_already_applies_while_the_ranks_join(monkeypatch):
     assert run_program((0,), run) == [[0, 2.5, None, None, 7]]
 
 
-@pytest.mark.parametrize(
-    ("importers", "is_restored", "connected"), [(2, False, 2), (1, False, 0), (2, True, 0)]
-)
-def test_init_connects_paddle_if_all_ranks_have_it(importers, is_restored, connected, monkeypatch):
+@pytest.mark.parametrize(("importers", "connected"), [(2, 2), (1, 0)])
+def test_init_connects_paddle_if_all_ranks_have_it(importers, connected, monkeypatch):
     def run(context):
         context.barrier()
         # `run_program` restores the function.
         ranks.is_paddle_imported = lambda: fleet.worker_index() < importers
         fleet.init()
 
-    monkeypatch.setattr(Difference, "is_restored", is_restored)
     monkeypatch.setattr(ranks, "connect_paddle", connect := Mock())
     run_program((0, 0), run)
     assert connect.call_count == connected
@@ -105,7 +101,7 @@ def test_an_optimizer_selects_the_device_of_its_model():
     run_program((0,), run)
 
 
-def test_valid_settings_get_no_note_and_two_networks_share_theirs(capfd):
+def test_valid_settings_get_no_note(capfd):
     def run(context):
         for count in 1, 2, 6:
             optimizer = build(micro_batches=count)
@@ -116,7 +112,7 @@ def test_valid_settings_get_no_note_and_two_networks_share_theirs(capfd):
         build(optim.Adam, others={"head": build(optim.Adam)})
 
     run_program((0, 0), run)
-    assert capfd.readouterr().err.count("defaults = ") == 1
+    assert not capfd.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -165,19 +161,19 @@ def test_a_negative_rate_is_reported_even_if_rank_0_takes_no_step(strategy, lr, 
     assert log.count("is negative") == bool(remedy) and remedy in log
 
 
-@pytest.mark.parametrize("defaults", [None, "0.12"])
-def test_the_defaults_replace_the_note_on_hogwild_between_nodes(defaults, capfd):
+@pytest.mark.parametrize("value", [None, "0.8", "unknown", 0.1])
+def test_the_argument_defaults_has_no_effect_and_gets_one_note(value, capfd):
     def run(context):
-        fleet.init("hogwild", defaults=defaults)
+        fleet.init("hogwild", defaults=value)
         return build().strategy.options.average_every
 
-    assert (run_program((0, 1), run) == [1, 1]) == bool(defaults)
-    assert capfd.readouterr().err.count("averages its nodes") == (not defaults)
+    assert run_program((0, 1), run) == [1, 1]
+    assert capfd.readouterr().err.count("no effect") == (value is not None)
 
 
 def test_a_recipe_has_a_warmup_only_in_a_loop_of_known_length():
     def run(context):
-        fleet.init("local_sgd", defaults="0.12")
+        fleet.init("local_sgd")
         for steps in None, 0, 1000:
             optimizer = build(optim.Adam)
             if steps is not None:
@@ -253,7 +249,7 @@ def test_the_batches_and_masks_of_a_step_depend_on_neither_the_strategy_nor_skip
         assert run_program((0,), partial(run, strategy=strategy, skipped=(1, 2, 4))) == expected
 
 
-def test_a_server_may_skip_the_steps_and_no_rank_is_warned_of_former_rates(monkeypatch):
+def test_a_server_may_skip_the_steps():
     def run(context):
         fleet.init("parameter_server")
         optimizer = build()
@@ -262,7 +258,6 @@ def test_a_server_may_skip_the_steps_and_no_rank_is_warned_of_former_rates(monke
                 optimizer.step(0.1, count=1)
         return optimizer.report()["applied"]
 
-    monkeypatch.setattr(Difference, "warn", pytest.fail)
     assert run_program((0, 0, 0), run) == [8] * 3
 
 

@@ -58,7 +58,7 @@ def test_the_events_of_a_drawn_loop(seed, saves, monkeypatch, capfd):
     stop_at = {1: 5, 2: total - 1, 3: 5, 6: total - 1}.get(seed, stop_at)
 
     def run(context):
-        fleet.init(strategy, defaults="0.12")
+        fleet.init(strategy)
         optimizer = build()
         options = {"folder": "run", "every_steps": every, "every_minutes": interval}
         try:

@@ -8,7 +8,10 @@ from tests.support.thread_programs import repeat_on_threads
 # pytest collects the copies from this module. The keywords select the cases of the core.
 globals().update(
     repeat_on_threads(
-        "test_loop_state", a_drawn_loop=["4"], the_defaults_select=["options1"], device_arrays=None
+        "test_loop_state",
+        a_drawn_loop=["4"],
+        a_loop_gets_the_recipe=["options1"],
+        device_arrays=None,
     )
 )
 

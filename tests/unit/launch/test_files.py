@@ -100,14 +100,6 @@ def test_each_experiment_continues_its_own_checkpoints(launch):
     assert launch("--run-dir b train.py --seed b --resume=mine") == "mb"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("release", "result"), [("0.5.0", "bb"), ("0.6.0", "aa")])
-def test_the_rules_of_earlier_releases_can_be_selected(launch, monkeypatch, release, result):
-    monkeypatch.setenv("MPIDL_COMPAT", release)
-    launch("train.py")
-    assert launch("--run-dir b train.py --seed b") == result
-
-
 @pytest.mark.ci("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("epoch", [0, 1])

@@ -11,7 +11,6 @@ from mpidl.errors import ConfigError
 from mpidl.launch import identity
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.files.record import FileEvent, append_event
-from mpidl.launch.files.rules import resolve_rules
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
 from tests.support.raising import raises
@@ -38,7 +37,7 @@ def begin(*arguments, **options):
     """Start a job, by default in a new run directory."""
     restart = {"checkpoints": ("out/*",), "restart_args": "{checkpoint}"}
     settings = ScriptLaunch("train.py", arguments, **restart, **options)
-    tracker = CheckpointTracker(settings.create_run_dir(), rules=resolve_rules(settings))
+    tracker = CheckpointTracker(settings.create_run_dir())
     tracker.prepare_job(settings, identify(*arguments))
     return tracker
 
@@ -77,7 +76,6 @@ def test_checkpoints_of_an_unknown_run_need_a_decision():
     with raises(ConfigError, option="--checkpoints", match="--overwrite"):
         begin()
     assert source(begin(resume=True)) == "20"
-    assert source(begin(notice=120)) == ""  # a batch script of 0.5.0
     chosen = begin("--init=out/10")
     assert source(chosen) == ""
     save(chosen, 11)
@@ -142,24 +140,14 @@ def test_a_task_may_train_a_copy_and_the_record_is_not_the_newest_file(monkeypat
     identity.check_identity(Path(shutil.copytree("out", "copy")), will_train=True)
 
 
-def test_runs_of_0_5_have_no_record(monkeypatch):
-    monkeypatch.setenv("MPIDL_COMPAT", "0.5.0")
-    save(begin(run_dir="run"), 10)
-    assert (source(begin()), source(begin(run_dir="run"))) == ("", "10")
-    assert not list(Path().rglob(f"*{identity.NAME}"))
-
-
 @pytest.mark.ci
-@pytest.mark.parametrize("release", ["", "0.5.0"])
-def test_a_second_state_finds_the_latest_periodic_commit(release, monkeypatch):
+def test_a_second_state_finds_the_latest_periodic_commit(monkeypatch):
     torch = pytest.importorskip("torch")
     from mpidl.torch import State
 
-    monkeypatch.setenv("MPIDL_COMPAT", release)
     monkeypatch.setattr("mpidl.torch.state.stops.listen", lambda after: None)
     state, second = (State("out", model=torch.nn.Linear(600, 600), epochs=0) for _ in range(2))
     for epoch in state.loop(range(3), every_steps=1):
-        assert not release or len(list(Path("out").glob("*.h5"))) == epoch
         second.restore()
         assert second.epochs == epoch
         state.epochs += 1

@@ -31,7 +31,7 @@ def draw_attempts(rng):
         )
 
 
-def expect(attempts, earlier, most, restarts_errors):
+def expect(attempts, earlier, most):
     """Return the action after the last attempt and its details, from the whole sequence."""
     last = attempts[-1]
     progressed = [index for index, attempt in enumerate(attempts) if attempt.has_progressed]
@@ -51,8 +51,6 @@ def expect(attempts, earlier, most, restarts_errors):
         if last.outcome == "stopped" or len(earlier) >= most:
             return "end", {}
         return "restart", {"pause": PAUSES[:outages][-1]} if last.is_outage else details
-    if last.outcome == "exception" and not restarts_errors:
-        return "end", {}
     if not (last.can_resume or last.outcome == "evicted"):
         return "end", {"reason": True}
     if last.is_outage:
@@ -67,7 +65,7 @@ def expect(attempts, earlier, most, restarts_errors):
     return "restart" if stays else "requeue", details
 
 
-def check_sequences(count, most=None, *, restarts_errors=True):
+def check_sequences(count, most=None):
     """Return the kinds of decisions that have occurred."""
     seen = set()
     for seed in range(count):
@@ -80,7 +78,7 @@ def check_sequences(count, most=None, *, restarts_errors=True):
             fields = {name: getattr(decision, name) for name in ("falls_back", "excluded", "pause")}
             fields["reason"] = bool(decision.reason)
             details = {name: value for name, value in fields.items() if value}
-            expected = expect(attempts, earlier, most, restarts_errors)
+            expected = expect(attempts, earlier, most)
             assert (decision.action, details) == expected, seed
             seen.add((decision.action, *details))
             if decision.action == "end" and attempt.outcome != "canceled":  # SLURM may requeue it
@@ -90,10 +88,8 @@ def check_sequences(count, most=None, *, restarts_errors=True):
     return seen
 
 
-def test_submitted_jobs_follow_the_rule(monkeypatch):
+def test_submitted_jobs_follow_the_rule():
     assert len(check_sequences(1500)) == 8  # every possible decision
-    monkeypatch.setenv("MPIDL_COMPAT", "0.5.0")
-    check_sequences(100, restarts_errors=False)
 
 
 @pytest.mark.parametrize("most", [0, 1, 9])

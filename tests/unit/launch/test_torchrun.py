@@ -246,17 +246,6 @@ def test_the_master_port_applies_beside_an_endpoint_if_it_is_free(capfd):
     assert main(line.split()) == 0 and int(capfd.readouterr().out) == port
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_ranks_of_0_5_have_the_terminal(ranks, monkeypatch):
-    monkeypatch.setenv("MPIDL_COMPAT", "0.5.0")
-    Path("train.py").write_text("print('shown', file=open('/dev/tty', 'w'), flush=True)")
-    master, terminal = os.openpty()
-    with launched(f"--nproc {ranks}", ["setsid", "--ctty", "--wait"], stdin=terminal) as process:
-        assert process.wait(LIMIT) == 0 and b"shown" in os.read(master, 4096)
-    os.close(terminal)
-    os.close(master)
-
-
 def start_as_rank(options):
     Path("train.py").touch()
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit) as started:

@@ -9,7 +9,6 @@ from numpy.testing import assert_allclose
 
 from mpidl import optim
 from mpidl.comm import phases
-from mpidl.compat.differences import Difference
 from mpidl.errors import ConfigError
 from mpidl.nn.rows import TableRows
 from mpidl.sync import StepScalars, mean_and_largest
@@ -465,7 +464,7 @@ def test_a_server_reports_the_steps_that_it_serves(name, monkeypatch):
 
 @pytest.mark.parametrize("is_legacy", [False, True])
 @pytest.mark.parametrize("name", SERVERS)
-def test_a_run_keeps_its_choice_of_corrections_and_is_warned_once(name, is_legacy, monkeypatch):
+def test_a_run_keeps_its_choice_of_corrections(name, is_legacy):
     def train(context):
         for momentum in (0, 0.5):
             strategy = start_strategy(name, {}, build_parameters(4), context, momentum=momentum)
@@ -480,11 +479,8 @@ def test_a_run_keeps_its_choice_of_corrections_and_is_warned_once(name, is_legac
                 context.comm.job.sleep(0.01)
                 strategy.apply_gradients(0.1, strategy.optimizer.step)
             strategy.end_epoch()
-            context.barrier()
-            assert len(warnings) == (momentum > 0 and not is_legacy)
+            assert strategy._corrections.is_enabled != is_legacy
 
-    warnings = []
-    monkeypatch.setattr(Difference, "warn", lambda _, where: warnings.append(where))
     on_nodes((0, 0, 0), train)
 
 

@@ -7,7 +7,6 @@ import pytest
 from numpy.testing import assert_allclose
 
 from mpidl import optim
-from mpidl.compat.differences import Difference
 from mpidl.errors import ConfigError
 from mpidl.nn.rows import TableRows
 from mpidl.options import Place
@@ -57,35 +56,30 @@ def test_the_options_of_a_server_are_features():
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("is_restored", [False, True])
-def test_the_former_rates_follow_the_switch_and_the_checkpoint(name, is_restored, monkeypatch):
+def test_the_corrections_follow_the_checkpoint(name):
     def run(context):
         strategy = start(name, context)
         rule = strategy._corrections
-        assert rule.is_enabled != is_restored
-        assert rule.warns == (context.rank == 0 or context.rank == strategy.workers)
+        assert rule.is_enabled
         strategy.load_state(optim.RunState())
-        assert rule.is_enabled != is_restored
+        assert rule.is_enabled
         strategy.load_state(optim.RunState({"legacy_updates": np.ones(1)}))
         assert not rule.is_enabled and "legacy_updates" in strategy.state().shared
 
-    monkeypatch.setattr(Difference, "is_restored", is_restored)
     on_nodes((0, 0, 0), run)
 
 
-def test_the_noise_is_estimated_at_an_interval_and_a_correction_warns_once(monkeypatch):
-    counts, warnings = [], []
+def test_the_noise_is_estimated_at_an_interval(monkeypatch):
+    counts = []
     monkeypatch.setattr(corrections, "estimate_noise", lambda _, count: counts.append(count) or 0.5)
-    monkeypatch.setattr(Difference, "warn", warnings.append)
     parameters, every = build_parameters(8), corrections.ESTIMATE_EVERY
     adam = optim.Adam(parameters, parameters.ops)
     for workers in 1, 2:
-        rules = [corrections.UpdateCorrections(workers, True, warns=True) for _ in range(3)]
+        rules = [corrections.UpdateCorrections(workers, True) for _ in range(3)]
         for adam.count in range(0, 4 * every + 1, 2):
             rules[0].rate_factor(adam, 2)
         assert rules[1].look_ahead(adam) == pytest.approx(0.9 * (2 * workers - 1))
         assert (rules[2].node_factor(workers), rules[2].look_ahead(None)) == (workers, 0)
-        assert len(warnings) == 3 * (workers - 1)
     assert counts == [0, every, 2 * every]
 
 
@@ -107,28 +101,10 @@ def test_a_worker_that_has_left_or_joined_again_gets_no_answer():
         assert not clocks.release()
 
 
-@pytest.mark.parametrize(("repeats", "warnings"), [(3, 0), (4, 1)])
-def test_a_skipped_step_is_repeated_and_many_repeats_get_one_warning(
-    repeats, warnings, monkeypatch, capfd
-):
-    def run(context):
-        strategy, tickets = start(SERVERS[0], context), []
-        for ticket in iterate(strategy, 2):
-            tickets.append(ticket)
-            if tickets.count(ticket) == repeats:
-                strategy.apply_gradients(0.1, None)
-        return tickets
-
-    monkeypatch.setattr(protocol, "MANY_REPEATS", 3)
-    assert on_nodes((0, 1), run)[0] == [0] * repeats + [1] * repeats
-    assert capfd.readouterr().err.count("the same step") == warnings
-
-
 @pytest.mark.parametrize("staleness", [0, 1])
 def test_a_used_up_step_advances_the_clock_and_adds_no_staleness(staleness):
     def run(context):
         strategy, served = start(SERVERS[0], context, staleness=staleness), []
-        strategy._uses_up_skipped_steps = True
         strategy._on_served_gradient = served.append
         for ticket in [ticket for _ in range(2) for ticket in take_epoch(strategy)]:
             taken.append((ticket, context.rank))
@@ -250,11 +226,6 @@ def test_a_server_ignores_the_overlap_of_all_reduce():
         place = Place(("sync",), str, notes.append)
         values = STRATEGIES[SERVERS[0]].Options.read_values({"overlap": value}, place)
         assert (values["overlap"], len(notes)) == (value is True, value in ("thread", "layers"))
-
-
-def test_hogwild_knows_whether_its_period_was_chosen():
-    options = STRATEGIES["hogwild"].Options
-    assert options(average_every=1).sets_average_every and not options().sets_average_every
 
 
 def test_a_message_is_padded_to_whole_words():

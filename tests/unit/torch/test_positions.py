@@ -8,6 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import mpidl.torch as hvd  # noqa: E402
+from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.torch.batches.order import order_checks  # noqa: E402
 from mpidl.torch.batches.weights import WeightedEpoch, batch_weights  # noqa: E402
 from mpidl.torch.resume import sources  # noqa: E402
@@ -144,20 +145,69 @@ def test_an_epoch_continues_after_one_or_two_restarts(name):
             assert Job(build, later[0]).run(wrap)[0] == expected[done + 1 :]
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
-def test_an_earlier_release_keeps_its_seeds(release):
+@pytest.mark.parametrize("has_states", [False, True])
+def test_a_checkpoint_without_sample_seeds_keeps_its_seeds(has_states):
     expected, checkpoints = Job(legacy).run()
     position, states, generator = checkpoints[1]
     position = {name: position[name] for name in ("batches", "length", "start")}
-    job = Job(BUILDERS["shared"], (position, states if release == "0.5.0" else None, generator))
+    job = Job(BUILDERS["shared"], (position, states if has_states else None, generator))
     assert job.run()[0] == expected[2:] and job.loader.legacy_seeds
     assert set(order_checks) == {None}
 
 
-def test_compatibility_replays_a_state_that_only_looks_like_a_position(monkeypatch):
-    monkeypatch.setenv("MPIDL_COMPAT", "0.4.0")
-    expected, checkpoints = Job(positions.BatchCounter).run()
-    assert Job(positions.BatchCounter, checkpoints[1]).run()[0] == expected[2:]
+class Counting(Late):
+    """Has a state that changes in each batch, but holds no position."""
+
+    seed = 0
+
+    def __init__(self, batches):
+        self.batches = batches
+
+    def __len__(self):
+        return 5
+
+    def __iter__(self):
+        for batch in self.batches:
+            self.seed += 1
+            yield batch
+
+
+class Continuing(Counting):
+    def __iter__(self):
+        while self.seed < len(self.batches):
+            self.seed += 1
+            yield self.batches[self.seed - 1]
+
+
+@pytest.mark.parametrize(("batches", "delivered"), [(torch.arange(5), 0), (range(5), 5)])
+def test_a_state_that_only_looks_like_a_position_is_refused(batches, delivered, monkeypatch):
+    expected, checkpoints = Job(lambda: Counting(batches)).run()
+    job = Job(lambda: Counting(batches), checkpoints[1])
+    taken = []
+    with pytest.raises(CheckpointError, match="state_dict"):
+        taken += job.epochs.iterate(job.loader, dict, LoopVariables(None), bool)
+    assert len(taken) == delivered
+    monkeypatch.delattr(Late, "state_dict")  # the remedy
+    assert Job(lambda: Counting(batches), checkpoints[1]).run()[0] == expected[2:]
+
+
+@pytest.mark.parametrize("batches", [torch.ones(5), torch.arange(6)], ids=["equal", "longer"])
+def test_equal_batches_and_an_estimated_length_are_not_refused(batches):
+    expected, checkpoints = Job(lambda: Continuing(batches)).run()
+    assert Job(lambda: Continuing(batches), checkpoints[1]).run()[0] == expected[2:]
+
+
+def test_batches_that_a_wrapper_hides_from_the_replay_are_not_skipped_silently():
+    class Wrapper(list):
+        def __iter__(self):
+            return iter(job.loader)
+
+    job = Job(lambda: Continuing(range(5)))
+    checkpoint = job.run(lambda _: Wrapper(range(5)))[1][1]
+    job = Job(lambda: Continuing(range(5)), checkpoint)
+    job.loader.load_state_dict({"seed": 2})  # as `State` does with an object that it was given
+    with pytest.raises(CheckpointError, match="twice"):
+        job.run(lambda _: Wrapper(range(5)))
 
 
 def test_a_wrapped_loader_that_began_in_the_middle_of_its_epoch_continues():

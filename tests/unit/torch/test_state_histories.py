@@ -158,7 +158,7 @@ def test_loaders_and_wrappers_keep_their_position(loader, wrapper, stops, tmp_pa
     build = (LOADERS | CUSTOM)[loader]
     positions.check_resuming(tmp_path, build, wrapper, stops, is_given=wrapper != "enumerate")
     printed = capfd.readouterr().err
-    assert "MPIDL_COMPAT" not in printed and "sums" in printed
+    assert "sums" in printed
     assert ("discarding" in printed) == (wrapper not in ("bare", "tqdm"))
     assert ("last step" in printed) == (4 in stops)
 
