@@ -57,8 +57,6 @@ def was_trained_with_template(meta: Meta, config: Config) -> bool:
         return meta.uses_chat_template
     if config.model.name == CAUSAL_LM:
         return set(meta.config["model"].get("fields") or ()) != {"text"}
-    if meta.release in ("0.3.0", "0.4.0"):  # their users write the template into the prompt
-        return False
     codes = [*filter(None, [config.model.found()])]
     with suppress(MpidlError):  # inference does not need the code of the datasets
         codes = config.list_code()

@@ -44,6 +44,8 @@ class Meta(msgspec.Struct):
 
     config: dict[str, Any]
     inputs: Inputs
+    release: str = ""
+    numbers: dict[str, float | None] = {}
 
 
 def migrate(tree: Tree) -> Tree:
@@ -53,7 +55,17 @@ def migrate(tree: Tree) -> Tree:
     if settings_14.is_run(config):
         config["data"] = _infer_data_settings(config["data"], old.inputs)
     tree = grids_14.add_by_position(reading_plans.mark_checkpoint(tree))
-    return {**tree, "version": 15, "config": config}
+    return {**_infer_facts(old), **tree, "version": 15, "config": config}
+
+
+def _infer_facts(old: Meta) -> Tree:
+    """Return the facts that only the writer's release shows."""
+    facts: Tree = {}
+    if old.release in ("0.3.0", "0.4.0"):  # their users wrote the template into the prompt
+        facts["uses_chat_template"] = False
+    if old.numbers or old.release.startswith(("0.2.", "0.3.", "0.4.", "0.5.")):  # 0.1.0 has numbers
+        facts["has_uncorrected_updates"] = True
+    return facts
 
 
 def _infer_data_settings(stored: Tree, inputs: Inputs) -> Tree:

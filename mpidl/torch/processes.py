@@ -20,7 +20,6 @@ from typing import Any
 import torch
 import torch.distributed as c10d
 
-from mpidl import autoload
 from mpidl import distributed as dist
 from mpidl.comm import context as job
 from mpidl.comm import mpi, watchdog
@@ -33,9 +32,9 @@ from mpidl.torch import ranks
 from mpidl.torch.backend.group import MessageGroup
 from mpidl.torch.backend.mailbox import Mailbox
 from mpidl.torch.backend.store import LOOPBACK, LazyStore, open_store
-from mpidl_autoload import BACKEND, with_group_method
+from mpidl_autoload import BACKEND, originals, register, with_group_method
 
-autoload.register()
+register()
 _stores: list[LazyStore] = []  # PyTorch does not keep the Python objects alive
 
 
@@ -137,7 +136,7 @@ def initialize_by_name(
         _export_variables(host, port)
     _stores[:] = [store]
     hook = sys.excepthook
-    initialize = autoload.originals["init_process_group"]
+    initialize = originals["init_process_group"]
     initialize(BACKEND, store=store, rank=rank, world_size=world_size, timeout=timeout)
     sys.excepthook = hook  # PyTorch's hook would buffer the message until after the job is aborted
     _apply_timeout(timeout)

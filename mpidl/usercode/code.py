@@ -60,7 +60,7 @@ class Code:
         original: The file that the user trained with, if `path` may be a run's copy of it. Modules
             are imported from next to the original, never from a run directory.
         imports: The user's files that this file imports; the checksum covers them too. Empty for
-            code from a checkpoint of mpidl 0.3 or earlier, whose imports are read only when the
+            code from a checkpoint that lists no imports; they are then read only when the
             code is loaded.
     """
 

@@ -48,11 +48,10 @@ def _list_process_state():
         (job_context, "_context", None),
         (job_context, "_joined", {}),
         (ranks, "_has_paddle", False),
-        (_Contents(ranks.GIVEN), "items", []),
         (this_process, "rank", None),
         (Path, "replace", Path.replace),  # tests observe the renamings of one rank
         *((warnings, name, getattr(warnings, name)) for name in ("filters", "_showwarnmsg_impl")),
-        *((ranks, name, None) for name in ("_context", "_settings", "_strategy", "_defaults")),
+        *((ranks, name, None) for name in ("_context", "_settings", "_strategy")),
         *((stopping.stops, *item) for item in vars(stopping.Stops()).items()),
         (_Contents(batch_listeners), "items", []),
         (_Contents(phases.loop_listeners), "items", []),

@@ -165,6 +165,8 @@ class Meta(msgspec.Struct, frozen=True):
         external: The frozen parameters of a module that are stored in their own dtype, if any.
         uses_chat_template: Whether the training data is in the format of the model's chat
             template; None if that is unknown, or if there is no template.
+        has_uncorrected_updates: Whether an asynchronous strategy resumes without its corrections.
+            Only a migration sets it; the run state keeps the fact from then on.
         module_call: How training has called the model, if that is a PyTorch module.
         network: The layers of a model that `save_model` or a fleet loop has saved.
     """
@@ -196,6 +198,7 @@ class Meta(msgspec.Struct, frozen=True):
     pretrained: dict[str, StoredModel] = {}
     external: ExternalFile | None = None
     uses_chat_template: bool | None = None
+    has_uncorrected_updates: bool = False
     module_call: ModuleCall | None = None
     network: StoredNetwork | None = None
 

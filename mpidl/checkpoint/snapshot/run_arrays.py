@@ -35,7 +35,7 @@ from mpidl.nn.specs import Layout, ParameterPart, Slot
 from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.options import Place
 from mpidl.parallel.section import ParallelConfig
-from mpidl.sync.asynchronous.strategy import LEGACY, AsynchronousStrategy
+from mpidl.sync.asynchronous.strategy import UNCORRECTED, AsynchronousStrategy
 from mpidl.sync.strategy import Strategy
 
 if TYPE_CHECKING:
@@ -379,8 +379,8 @@ def keep_usable(state: RunState, meta: Meta, sync: SyncConfig, arrays: RunArrays
         dropped = state.take_section("strategy")
         log_dropped(dropped.names(), f"the run had the strategy {before.strategy!r}")
     elif issubclass(sync.chosen, AsynchronousStrategy):
-        if meta.numbers or meta.release.startswith(("0.2.", "0.3.", "0.4.", "0.5.")):
-            state.shared[f"strategy.{LEGACY}"] = np.ones(1)
+        if meta.has_uncorrected_updates:
+            state.shared[f"strategy.{UNCORRECTED}"] = np.ones(1)
     elif _compressor(before) != _compressor(sync):
         dropped = state.take_section("strategy.compression")
         log_dropped(dropped.names(), f"compression was {_compressor(before)!r}")

@@ -171,7 +171,7 @@ def _fill(
 
 
 def is_version_1(first: Arrays) -> bool:
-    """Return whether a file was written by mpidl 0.3 or earlier."""
+    """Return whether a file has format version 1."""
     return "random" in first
 
 

@@ -205,7 +205,7 @@ def _explain_repeats(done: int) -> CheckpointError:
         f"cannot resume after batch {done}: the loader's state_dict does not hold its position, so "
         "the epoch starts again",
         where="State.iterate",
-        remedy="remove the loader's state_dict method, so that the epoch is replayed",
+        remedy="remove its state_dict and load_state_dict, so that the epoch is replayed",
     )
 
 

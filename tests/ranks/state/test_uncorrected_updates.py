@@ -1,4 +1,4 @@
-"""A resumed asynchronous run keeps the update rule of the release that started it."""
+"""A resumed asynchronous run keeps the update rule with which it began."""
 
 import pytest
 
@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 
 @pytest.mark.core("True")
 @pytest.mark.parametrize("is_old", [False, True])
-def test_only_new_runs_are_corrected(context, folder, monkeypatch, is_old):
+def test_only_new_runs_are_corrected(context, folder, is_old):
     def train(epochs):
         tree = {
             "data": {"train": f"{folder}/train"},
@@ -21,12 +21,11 @@ def test_only_new_runs_are_corrected(context, folder, monkeypatch, is_old):
         }
         trainer = mpidl.Trainer(build_config(tree, "test"), context, observers=[])
         trainer.prepare(auto_resume=True)
+        if is_old and epochs == 1:
+            trainer.parts.strategy._corrections.is_enabled = False
         trainer.run()
         trainer.close()
         return trainer.parts.strategy._corrections.is_enabled
 
-    with monkeypatch.context() as patch:
-        if is_old:
-            patch.setattr(mpidl, "__version__", "0.5.0")
-        train(1)
+    train(1)
     assert train(2) == train(3) == (not is_old)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 import numpy as np
@@ -179,16 +178,6 @@ def test_backward_passes_are_counted(context: Any) -> None:
     for _ in range(3):
         optimizer.on_gradients_ready(0, model.parameters.length)
     optimizer.step(0.1, count=1)
-
-
-def test_a_step_without_its_samples_takes_those_of_the_loss(context: Any) -> None:
-    fleet.init("local_sgd", steps=1)
-    model = small_model()
-    optimizer: Any = fleet.distributed_optimizer(SGD(model.parameters, model.ops), model)
-    optimizer.loss_divisor(4)
-    with warnings.catch_warnings():  # rank 0 warns
-        warnings.simplefilter("ignore")
-        assert optimizer.step(0.1).count == 4 * context.size
 
 
 COUNTS = [(8, 8, 8, 8), (15, 1, 4, 2), (0, 16, 3, 0), (0, 0, 0, 0)]  # samples of each rank

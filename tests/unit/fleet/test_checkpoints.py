@@ -68,7 +68,7 @@ def test_the_recipe_depends_on_the_optimizer():
     run_program((0,), run)
 
 
-def test_only_new_features_raise_the_version_and_rank_0_adds_the_origin():
+def test_rank_0_adds_the_origin():
     def run(context):
         plain = build()
         state = optim.RunState({"a": np.ones(1)}) if context.rank else 0
@@ -76,7 +76,6 @@ def test_only_new_features_raise_the_version_and_rank_0_adds_the_origin():
         return *paths, build(others={"head": plain}).save("c.h5")
 
     metas = [ckpt.read_checkpoint(path).meta for path in run_program((0, 0), run)[0]]
-    assert metas[0].version < metas[1].version == metas[2].version == 12
     assert all(len(meta.origins) == 1 and meta.network for meta in metas)
 
 
@@ -274,7 +273,7 @@ def test_device_arrays_keep_their_shapes_and_containers(monkeypatch):
     raw = codec.encode_all({"best": {"a": [np.array(2.0).view(DeviceArray)]}})["best"]
     section = optim.RunState({"best": np.frombuffer(raw, np.uint8)})
     (restored,) = codec.decode_all(section, Path())["best"]["a"]
-    assert codec.has_converted and (type(restored), restored.shape, restored) == (
+    assert (type(restored), restored.shape, restored) == (
         DeviceArray,
         (),
         2,

@@ -187,7 +187,8 @@ def test_a_state_that_only_looks_like_a_position_is_refused(batches, delivered, 
     with pytest.raises(CheckpointError, match="state_dict"):
         taken += job.epochs.iterate(job.loader, dict, LoopVariables(None), bool)
     assert len(taken) == delivered
-    monkeypatch.delattr(Late, "state_dict")  # the remedy
+    for name in ("state_dict", "load_state_dict"):  # the remedy
+        monkeypatch.delattr(Late, name)
     assert Job(lambda: Counting(batches), checkpoints[1]).run()[0] == expected[2:]
 
 
