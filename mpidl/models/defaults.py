@@ -5,19 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mpidl.usercode.code import CAUSAL_LM
-
 # The functions keep their own defaults, because the weights that a custom loop has saved depend on
 # them.
-BEGUN: Mapping[str, Mapping[str, Any]] = {
-    "fno": {"coordinates": True},
-    CAUSAL_LM: {"legacy_loss": False},
-}
+RUN_DEFAULTS: Mapping[str, Mapping[str, Any]] = {"fno": {"coordinates": True}}
 
 
 def add_new_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
     """Return the [model] section with the defaults for new runs filled in."""
-    return {**BEGUN.get(str(model.get("name")), {}), **model}
+    return {**RUN_DEFAULTS.get(str(model.get("name")), {}), **model}
 
 
 def as_option(value: Any) -> Any:

@@ -12,7 +12,7 @@ from tests.promise.plans import CASES
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 
 ARCHIVE = Path(__file__).with_name("releases") / "0.9.0-plans.xz"
-WARNING = "read by mpidl 0.9.0 or earlier"
+WARNING = "read like the training data"
 
 
 @pytest.fixture(params=CASES)
@@ -32,7 +32,7 @@ def read_samples(folder):
 @pytest.mark.parametrize("is_trained_again", [False, True])
 def test_predictions(name, is_trained_again, capfd):
     if is_trained_again:
-        command("train run.toml")
+        command("train run.toml --set data.named_axes=false")  # as the stored model was
     command(f"predict {'run' if is_trained_again else 'model.h5'} {name} --out actual.h5")
     assert WARNING in capfd.readouterr().err
     with h5py.File("actual.h5") as actual, h5py.File("expected.h5") as expected:

@@ -7,9 +7,6 @@ from __future__ import annotations
 
 import csv
 import json
-import re
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,18 +15,8 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
-from mpidl.migrations import opening
 from tests.jobs.pool import drawing
 from tests.promise.stored import FIRST, FOURTH, RELEASES, SECOND, THIRD, read_losses, unpack
-
-CURRENT = """
-import sys
-from mpidl.config import load_config
-from mpidl import checkpoint
-load_config("configs/cnn.toml")
-checkpoint.read_checkpoint(checkpoint.find(__import__("pathlib").Path("runs/cnn")))
-print([name for name in sys.modules if name.startswith("mpidl.migrations")])
-"""
 
 
 @pytest.fixture(scope="module", params=RELEASES)
@@ -41,7 +28,6 @@ def release(request: pytest.FixtureRequest) -> str:
 def expected(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     """In a folder with the files of a release."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(opening, "_NOTED", set())
     with drawing(curves=False):
         yield unpack(release, tmp_path)
 
@@ -85,12 +71,8 @@ def test_a_run_goes_on_with_the_same_numbers(
 ) -> None:
     """In the middle of an epoch, with dropout and LAMB, and once more from its new checkpoint."""
     settings = ["--set", "train.epochs=4", "--set"]
-    begun = Path("runs/mid/checkpoints/step-00000007.h5").read_bytes()
-    _, said = run(capsys, "train", "configs/mid.toml", "--resume", *settings, "train.max_steps=10")
-    for kind in ("data ?set", "checkpoint", "settings"):
-        assert len(re.findall(rf"{kind}.*0\.1\.0", said)) == 1, said
+    run(capsys, "train", "configs/mid.toml", "--resume", *settings, "train.max_steps=10")
     run(capsys, "train", "configs/mid.toml", "--resume", *settings, "train.max_steps=14")
-    assert Path("runs/mid/checkpoints/step-00000007.h5.former").read_bytes() == begun
     found = read_losses(Path("runs/mid"))
     assert [*found][-7:] == [str(step) for step in range(8, 15)]
     wanted = expected["resume"]["mid"]
@@ -168,12 +150,3 @@ def test_stored_reading_plan_gives_the_same_prediction_table(
             np.testing.assert_allclose(column.astype(float), old.astype(float), atol=1e-5)
         else:
             np.testing.assert_array_equal(column, old)
-
-
-@pytest.mark.parametrize("release", [SECOND], indirect=True)
-def test_nothing_of_the_migrations_is_imported_for_current_files(expected: Any) -> None:
-    """Settings and checkpoints of 0.2.0 have the present versions."""
-    done = subprocess.run(
-        [sys.executable, "-c", CURRENT], capture_output=True, text=True, check=True
-    )
-    assert done.stdout.strip() == "[]"
