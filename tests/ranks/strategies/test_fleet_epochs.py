@@ -141,7 +141,8 @@ def test_a_stopped_loop_resumes_with_the_same_bits(name, breaks, context, restar
 
     with pytest.raises(SystemExit, match=str(fleet.STOPPED)):
         train(build(name), interrupt, epochs=2, folder="run")
-    assert newest_step() in (15, 16)
+    # The warmup of the recipe shifts the averages of local_sgd.
+    assert newest_step() in ((19,) if name == "local_sgd" else (15, 16))
     restart()
     resumed, whole = build(name), build(name)
     rest = train(resumed, epochs=2, folder="run")

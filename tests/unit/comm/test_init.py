@@ -12,10 +12,9 @@ from mpidl.comm import context, mpi
 from mpidl.errors import ConfigError
 
 
-@pytest.mark.parametrize("name", ["timeout", "patience"])
-def test_both_names_of_the_timeout_are_validated(name):
+def test_the_timeout_is_validated():
     with pytest.raises(ConfigError, match="time limit"):
-        mpidl.init(mpi.load().COMM_SELF, **{name: -1})
+        mpidl.init(mpi.load().COMM_SELF, timeout=-1)
 
 
 def test_an_uncaught_error_is_printed_while_another_hook_buffers_stderr(monkeypatch, capfd):

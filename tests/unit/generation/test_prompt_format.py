@@ -3,12 +3,14 @@
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import numpy as np
 import pytest
 
 from mpidl.checkpoint import Meta
 from mpidl.checkpoint.settings import was_trained_with_template
 from mpidl.inference.inputs.prompt_lines import read_prompt_lines
+from mpidl.migrations import checkpoint_14
 from mpidl.modeling.chat_template import trains_with_template
 from mpidl.pretrained.processor import Processor, ProcessorSettings
 from mpidl.usercode.code import CAUSAL_LM, Code
@@ -58,7 +60,11 @@ def test_a_batch_shows_whether_it_uses_the_template(is_shipped, batch, expected)
 def test_the_settings_decide_for_an_earlier_run(release, name, source, expected):
     model = SimpleNamespace(name=name, found=lambda: None)
     config = SimpleNamespace(model=model, list_code=lambda: [Code(name, Path(name), source)])
-    assert was_trained_with_template(Meta.of({"model": {}}, release=release), config) is expected
+    stored = msgspec.to_builtins(Meta.of({"model": {}}, release=release))
+    stored.pop("uses_chat_template", None)
+    facts = checkpoint_14.migrate(stored)
+    meta = Meta.of({"model": {}}, uses_chat_template=facts.get("uses_chat_template"))
+    assert was_trained_with_template(meta, config) is expected
 
 
 @pytest.mark.parametrize(

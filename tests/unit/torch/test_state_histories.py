@@ -163,10 +163,10 @@ def test_loaders_and_wrappers_keep_their_position(loader, wrapper, stops, tmp_pa
     assert ("last step" in printed) == (4 in stops)
 
 
-def test_a_state_that_only_looks_like_a_position_is_reported(tmp_path, capfd):
-    for stop in (2, None):
-        positions.attempt(tmp_path / "bare", positions.BatchCounter, "bare", stop)
-    assert "6 batches instead of 4" in capfd.readouterr().err
+def test_a_state_that_only_looks_like_a_position_is_refused(tmp_path):
+    positions.attempt(tmp_path / "bare", positions.BatchCounter, "bare", 2)
+    with pytest.raises(CheckpointError, match="state_dict"):
+        positions.attempt(tmp_path / "bare", positions.BatchCounter, "bare")
     positions.check_resuming(tmp_path, positions.BatchCounter, "tqdm", [2])
 
 

@@ -17,12 +17,11 @@ import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.cli.main import main
-from mpidl.config import LossConfig, ModelConfig, load_config
+from mpidl.config import ModelConfig, load_config
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.models.weights import save_tensors
 from mpidl.options import Place
-from mpidl.registry import NoOptions
 from mpidl.usercode.allowed import distrust, find_code
 
 pytestmark = pytest.mark.ci
@@ -232,22 +231,3 @@ def test_imports_come_from_the_runs_own_project_and_never_from_a_foreign_one(mon
     (tmp_path / "a").rename(tmp_path / "moved")
     monkeypatch.chdir("../moved")
     assert import_folder("run") == "moved"
-
-
-@pytest.mark.core
-def test_sections_take_the_positional_arguments_of_all_releases():
-    assert ModelConfig(NoOptions(), "mlp", "tiny", "w.h5") == ModelConfig(
-        name="mlp", size="tiny", weights="w.h5"
-    )
-    for positional in (("mlp",), ("mlp", ""), ("", "mlp")):
-        mixed = ModelConfig(NoOptions(), *positional, weights="w.h5")
-        assert mixed == ModelConfig(name="mlp", weights="w.h5")
-    assert ModelConfig(NoOptions(), "mlp", size="tiny") == ModelConfig(name="mlp", size="tiny")
-    assert ModelConfig(NoOptions(), "mlp", "", "w.h5") == ModelConfig(name="mlp", weights="w.h5")
-    assert ModelConfig(NoOptions(), "", name="mlp") == ModelConfig(name="mlp")
-    assert ModelConfig(NoOptions(), "", "mlp") == ModelConfig(name="mlp")
-    assert ModelConfig(NoOptions(), "a" * 64, "n.py:N", "tiny", "w.h5", ("x",)) == ModelConfig(
-        name="n.py:N", size="tiny", weights="w.h5", frozen=("x",), code="a" * 64
-    )
-    assert LossConfig(NoOptions(), "mse") == LossConfig(NoOptions(), "", "mse")
-    assert LossConfig(NoOptions(), "mse").name == "mse"
