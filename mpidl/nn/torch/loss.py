@@ -42,7 +42,7 @@ from mpidl.nn.torch.target_forms import (
     choose_trial_batch,
     describe_broadcast,
     describe_chosen_form,
-    form_of,
+    find_target_form,
     list_forms,
 )
 from mpidl.nn.torch.tensors import contiguous_copy, to_array, to_tensor, transpose_series
@@ -326,7 +326,7 @@ class TorchLoss(Loss, PythonState):
             with warnings.catch_warnings(action="ignore"):  # PyTorch's, of the wrong form
                 if not self._examine(x, shaped):
                     return
-            forms = [form_of(self._orient(x, shaped)[1].shape)]
+            forms = [find_target_form(self._orient(x, shaped)[1].shape)]
         sizes = [shape[1:], oriented.shape[1:], *(packed.structure.shapes if packed else ())]
         rows = choose_trial_batch(stored, sizes)
         batch = x.detach()[rows].requires_grad_(), stored[rows]

@@ -172,7 +172,7 @@ def list_forms(
     if not squeeze(stored[1:]):
         axes += [(), (1,)]
     if squeeze(prediction[1:]) == squeeze(stored[1:]) and not _is_permuted(targets):
-        axes += [form_of(prediction).unit_axes, ()]
+        axes += [find_target_form(prediction).unit_axes, ()]
     casts = [False, True] if may_cast and not targets.is_floating_point() else [False]
     return _drop_repeats([TargetForm(each, cast) for cast in casts for each in axes], stored)
 
@@ -187,7 +187,7 @@ def add_unusual_forms(forms: Sequence[TargetForm], targets: Tensor) -> list[Targ
     return _drop_repeats([*forms, *added], stored)
 
 
-def form_of(shape: Shape) -> TargetForm:
+def find_target_form(shape: Shape) -> TargetForm:
     """Return the form of a batch with this shape."""
     return TargetForm(tuple(axis for axis in range(1, len(shape)) if shape[axis] == 1))
 

@@ -71,7 +71,6 @@ def warnings_in(text):
     """Return the warnings, and the notes that the number of micro-batches changes the result."""
     costs = "gathers the whole", "through host memory", "is faster"  # of memory and time only
     lines = [line for line in text.splitlines() if not any(cost in line for cost in costs)]
-    lines = [line for line in lines if "MPIDL_COMPAT" not in line]  # on releases, not on PyTorch
     return [line for line in lines if "warning:" in line or "micro_batches" in line]
 
 

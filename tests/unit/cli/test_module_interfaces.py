@@ -34,13 +34,11 @@ def loss(outputs, y):
     return {loss}
 """
 SETTINGS = """
-defaults = "0.12"
 data = {train = "data", validation = "data", layout = "series", mean = 0, std = 1}
 model.name = "net.py:Net"
 optim = {name = "adam", lr = 0.01}
 train = {epochs = 1, global_batch = 8, output = "run"}
 """
-NEWEST = "--set defaults=0.13"
 
 
 def draw(steps=4, first=1):
@@ -87,26 +85,20 @@ def test_a_module_that_needs_real_ids_works_without_its_dataset(train, command, 
         assert mpidl.load_model("run")(fields) == expected
         assert mpidl.load("run").predict(fields) == expected
     predictor = mpidl.Predictor("run")
-    assert predictor.meta.version == 13
     served = ServedModel(Load("run", (), 4, "numpy"), predictor)
     assert [output.name for output in served.about.outputs] == ["value"]
 
 
 @pytest.mark.core
 def test_a_module_that_takes_the_channel_axis_keeps_it_and_gets_no_false_remark(train):
-    text = train("self.a(self.b(h) if (site == 5).any() else h) * site", options=NEWEST)
+    text = train("self.a(self.b(h) if (site == 5).any() else h) * site")
     assert "not trained: table.weight " in text and "warning: net.py" not in text
     assert not mpidl.Predictor("run").spec.interface
 
 
-def test_a_usual_module_keeps_the_version_of_its_checkpoint(train):
-    train("self.a(h) * site")
-    assert mpidl.Predictor("run").meta.version == 12
-
-
 def test_broadcasting_that_fits_only_the_dry_run_selects_scalars(train):
     forward = "(self.a(h)[:, 0] * site).reshape(len(x), -1).expand(-1, 2)"
-    train(forward, options=NEWEST, y=np.c_[LABEL, LABEL])
+    train(forward, y=np.c_[LABEL, LABEL])
     assert mpidl.Predictor("run").spec.interface.scalars == ("site",)
 
 
@@ -118,7 +110,7 @@ def test_broadcasting_that_fits_only_the_dry_run_selects_scalars(train):
     ],
 )
 def test_other_inputs_than_those_of_a_data_loader_get_a_warning(train, forward, warning):
-    assert warning in train(forward, options=NEWEST)
+    assert warning in train(forward)
 
 
 def test_an_optional_argument_gets_the_feature_of_its_name(train, command, monkeypatch):

@@ -30,7 +30,6 @@ class Net(nn.Module):
         return self.conv(self.table(materials).permute(0, 3, 1, 2))
 """
 SETTINGS = """
-defaults = "0.12"
 data = {train = "data", mean = 0, std = 1}
 model.name = "net.py:Net"
 optim = {name = "adam", lr = 0.01}

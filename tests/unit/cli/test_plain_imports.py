@@ -12,8 +12,6 @@ OPTIONAL = (
     "cryptography",
     "torch",
     "mpidl.modeling.custom",
-    "mpidl.compat.modules",
-    "mpidl.compat.moved",
     "mpidl.launch",
     "mpidl.nn.torch",
     "mpidl.parallel",
