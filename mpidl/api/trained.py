@@ -267,8 +267,8 @@ class Trained:
         try:
             if is_by_axes and (file := as_labeled_file(pair, spec)):
                 return open_file(file)
-        except DataError:
-            if requires_axes:
+        except DataError as error:
+            if requires_axes or error.setting == "data.aligned_axes":
                 raise
         try:
             return self._open_by_position(pair, scored=scored)

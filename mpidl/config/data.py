@@ -77,9 +77,9 @@ class DataConfig(Section, frozen=True):
         by_position: Take all datasets as they are stored. By default, their coordinates are
             compared with `model.weights` and the first training dataset, and aligned if only
             their order differs.
-        aligned_axes: The dimensions that are aligned by their coordinates besides latitude,
-            longitude and levels, such as ["station"]. The model stores them for `predict`. If
-            unset, all are aligned, unless a field or a class seems to index their positions.
+        aligned_axes: The dimensions that are aligned by their coordinates even if an integer field
+            or a class may refer to their positions, such as ["station"]. Without this, another
+            order of such a dimension is an error. The model stores them for `predict`.
         ignore_rare_gaps: Whether a forecast is valid one usual step later although some rows of a
             regular training series are missing. Otherwise one long step in the training data dates
             each forecast at the next row. Gaps that recur, such as nights, always do so. True by

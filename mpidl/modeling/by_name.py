@@ -66,7 +66,7 @@ def read_arrays(
     """
     all_codes = {} if isinstance(batch, DecodedArrays) else spec._missing_codes
     if type(batch) is not np.ndarray:
-        warn_of_other_labels(spec, batch, fields)
+        check_labeled_values(spec, batch, fields)
     if has_named_columns(spec, fields, batch):
         batch = gather_fields(spec, fields, batch)
     elif type(batch) is np.ndarray or not isinstance(batch, Mapping):
@@ -151,8 +151,8 @@ def count_field_samples(arrays: Arrays, fields: Sequence[FieldSpec]) -> int:
     return count
 
 
-def warn_of_other_labels(spec: InputSpec, batch: object, fields: Sequence[FieldSpec]) -> None:
-    """Warn if xarray's axes or units contradict reading values by position."""
+def check_labeled_values(spec: InputSpec, batch: object, fields: Sequence[FieldSpec]) -> None:
+    """Reject xarray's values if their axes have another order, and warn of other units."""
     if not (given := _select_labeled(batch, fields)):
         return
     units = {name: str(array.attrs.get("units", "")) for name, array in given.items()}
@@ -160,8 +160,8 @@ def warn_of_other_labels(spec: InputSpec, batch: object, fields: Sequence[FieldS
     for text in describe_other_units(units, known, "x", TRAINING_DATA, "the input"):
         warn_of_input(spec, text)
     if difference := describe_other_axes(spec, given):
-        remedy = "give it the order of the training data"
-        warn_of_input(spec, f"x is read by position, but {difference}\n  what to do: {remedy}")
+        remedy = "give it the order of the training data, with transpose or sel"
+        raise DataError(f"x is read by position, but {difference}", where="x", remedy=remedy)
 
 
 def describe_other_axes(spec: InputSpec, batch: object) -> str:

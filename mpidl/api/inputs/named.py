@@ -21,7 +21,7 @@ from mpidl.data.schema.plan import OPEN
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.inference.inputs.samples import as_trained
-from mpidl.modeling.by_name import warn_of_other_labels
+from mpidl.modeling.by_name import check_labeled_values
 from mpidl.task import InputSpec
 from mpidl.task.spec import CUSTOM
 
@@ -103,7 +103,7 @@ def as_labeled_file(pair: Pair, spec: InputSpec) -> GivenFile | None:
 def _as_table(x: Any, y: Any, spec: InputSpec) -> GivenFile | None:
     labels = list((spec.plan or OPEN).label_columns)
     if isinstance(x, Mapping):
-        warn_of_other_labels(spec, x, spec.features)
+        check_labeled_values(spec, x, spec.features)
         x = {name: np.asarray(fill_masked(column)) for name, column in x.items()}
         if any(column.ndim != 1 for column in x.values()):  # windows, or encoded columns
             return None

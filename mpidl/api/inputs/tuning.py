@@ -28,7 +28,7 @@ from mpidl.inference.inputs.entrance import (
     open_new,
 )
 from mpidl.log import logger, route_messages
-from mpidl.modeling.by_name import warn_of_other_labels
+from mpidl.modeling.by_name import check_labeled_values
 from mpidl.task import FieldSpec, InputSpec
 
 
@@ -81,7 +81,7 @@ class TuningReader:
             with suppress(DataError):
                 return read_samples(Pair(dataset, y), wish, context)
         if not (wish.uses_axes and is_xarray_dataset(x)):
-            warn_of_other_labels(self._spec, x, self._spec.features)
+            check_labeled_values(self._spec, x, self._spec.features)
         return read_samples(Pair(x, y), wish, context)
 
     def _read_as_trained(self, pair: Pair) -> tuple[Source, Coding] | None:
