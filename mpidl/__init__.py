@@ -29,6 +29,7 @@ The source code, in the order of a job (docs/architecture.md has a tour):
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -125,7 +126,7 @@ _PUBLIC = {
     "simulate_pipeline": "mpidl.parallel.pipeline.simulate",
     "step": "",
 }
-# Programs have used these without an import, after a call that happened to import them.
+# The manual shows these subpackages as attributes too.
 _PACKAGES = ("augment", "compression", "config", "generation", "models", "storage", "sync", "task")
 
 
@@ -140,7 +141,7 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_PUBLIC} - {"TYPE_CHECKING", "Any", "import_module", "sys"})
+    return sorted({*globals(), *_PUBLIC} - {"TYPE_CHECKING", "Any", "import_module", "os", "sys"})
 
 
 class _FirstFinder:
@@ -152,27 +153,25 @@ class _FirstFinder:
             from mpidl.comm.mpi import preload
 
             preload()
-        # An upgraded clone may still have this directory, with only bytecode in it, which Python
-        # would import as an empty namespace package.
-        return _FallbackFinder.find_spec(name) if name == "mpidl.train.checkpoint" else None
+        return None
 
 
 class _FallbackFinder:
-    """Import hook that finds the compiled kernels and deprecated module paths."""
+    """Import hook that finds the compiled kernels."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
-        if name == "mpidl._kernels":
-            from mpidl.installed import find_kernels
-
-            return find_kernels()
-        if not name.startswith("mpidl.") or name.startswith("mpidl._"):
+        if name != "mpidl._kernels":
             return None
-        from mpidl.compat.modules import find_module
+        from mpidl.installed import find_kernels
 
-        return find_module(name)
+        return find_kernels()
 
 
 sys.meta_path.insert(0, _FirstFinder)  # type: ignore[arg-type]
 sys.meta_path.append(_FallbackFinder)  # type: ignore[arg-type]
 _reduce_path_lookups()
+if _compat := os.environ.get("MPIDL_COMPAT"):
+    from mpidl.migrations.compat_variable import exit_if_restoring as _exit_if_restoring
+
+    _exit_if_restoring(_compat)

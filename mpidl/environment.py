@@ -248,18 +248,6 @@ SAFE_SAVE = Variable(
     ("on", "off"),
     is_job_wide=True,
 )
-COMPAT = Variable(
-    "MPIDL_COMPAT",
-    "",
-    "the release that a program was written for, such as `0.5.0`; restores [its "
-    "defaults](compatibility.md#programs-of-earlier-releases)",
-    (  # the releases must be in order
-        *("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"),
-        *("0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.14.0"),
-        *("0.4.0+0.5.0", "0.4.0+0.6.0", "0.5.0+0.6.0", "0.4.0+0.5.0+0.6.0"),
-    ),
-    is_job_wide=True,
-)
 
 CODE = Variable(
     "MPIDL_CODE",

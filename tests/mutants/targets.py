@@ -82,7 +82,7 @@ TARGETS = [
     ),
     _group(
         "data/formats/joined data/storage/arrays/blank_rows data/sources/grids/space "
-        "config/suggest/fields modeling/fields/former_axes modeling/baselines/groups "
+        "config/suggest/fields modeling/baselines/groups "
         "task/constants report/causes",
         "data/prepare/test_joining.py data/sources/test_bad_chunks.py report/test_curves.py "
         "modeling/fields/test_sweeps.py modeling/test_groups.py train/state/test_rewritten_data.py "

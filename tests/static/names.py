@@ -4,7 +4,7 @@
 is a function that others import by its name; one that is always called with its module before it,
 as in `envelope.parse(text)`, is named by both. Not counted are
 
-- what earlier releases had under these names: `mpidl.compat`, `mpidl.migrations`, `former.py`;
+- what earlier releases had under these names: `mpidl.migrations`;
 - functions of `mpidl.backend`: a kernel is called alike in its contract, versions and examples;
 - names that are public in several packages (`tests.interface`), as `mpidl.collectives` and
   `mpidl.distributed` have `all_reduce`: programs use them.
@@ -26,7 +26,7 @@ from tests.paths import ROOT
 from tests.static.source_tree import parse
 
 PACKAGE = ROOT / "mpidl"
-FORMER = re.compile(r"mpidl\.(compat|migrations)\b|.*\.former$")
+MIGRATIONS = re.compile(r"mpidl\.migrations\b")
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ def modules() -> tuple[list[Definition], dict[str, dict[str, tuple[str, str]]]]:
         for node in tree.body:
             if not isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
                 continue
-            if not node.name.startswith("_") and not FORMER.match(module):
+            if not node.name.startswith("_") and not MIGRATIONS.match(module):
                 definition = Definition(module, node.name, isinstance(node, ast.ClassDef))
                 if defined[-1:] != [definition]:  # overloads repeat a name
                     defined.append(definition)

@@ -93,7 +93,6 @@ def test_the_architecture_page_lists_each_exception():
     named = {
         (module, package)
         for module, package in find_named_packages(parse_sources())
-        if not module.startswith("mpidl.compat.")  # former names lead anywhere
         if NAMES_ONLY.isdisjoint({(module, package), (module, "*")})
     }
     # Those of the tiers and the cycles, without the public names of the package itself

@@ -188,6 +188,6 @@ def test_a_batch_norm_that_is_rarely_skipped_is_found(check):
 @pytest.mark.ci("numpy")
 @pytest.mark.parametrize("fault", ["numpy", "mixing"])
 def test_one_pass_per_rank_is_checked_as_strictly(check, fault):
-    findings = statuses(check(f"model.fault={fault}", "defaults=0.12"))
+    findings = statuses(check(f"model.fault={fault}"))
     assert findings["pytorch"] == {"numpy": "not checked", "mixing": "failed"}[fault]
     assert findings["ranks"] == findings["resume"] == "passed"

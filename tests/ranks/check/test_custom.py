@@ -68,9 +68,9 @@ def test_mean_over_atoms_is_named(configure, context):
     assert "term 2" in findings["batch"].cause
 
 
-@pytest.mark.parametrize("defaults", ["0.11", "0.12"])
-def test_random_collation_is_replayed_but_has_no_whole_batch(configure, context, defaults):
-    statuses, _ = check(configure(collate="masking_collate", defaults=defaults), context)
+@pytest.mark.parametrize("train", [{"micro_batches": 4}, {}])
+def test_random_collation_is_replayed_but_has_no_whole_batch(configure, context, train):
+    statuses, _ = check(configure(collate="masking_collate", train=train), context)
     assert statuses == EXACT | {"batch": "not checked"}
 
 

@@ -48,14 +48,14 @@ VARIANTS = {
 class Run:
     """A finished run. `lean` is the number of this rank's steps that were in bursts."""
 
-    def __init__(self, context, folder, defaults, observers=(), **sections):
-        output = folder / defaults
+    def __init__(self, context, folder, has_bursts=True, observers=(), **sections):
+        output = folder / ("lean" if has_bursts else "single")
         train = {"epochs": 2, "global_batch": 4, "micro_batches": 1, "log_every": 5}
         sections["train"] = train | {"output": str(output)} | sections.get("train", {})
         sections["optim"] = {"lr": 0.05} | sections.get("optim", {"momentum": 0})
         sections = {"sync": {"strategy": "hogwild"}, "data": {"validation": None}} | sections
         tree = Job(context, folder, tables.Late, inputs=IDS, **sections).tree
-        config = build_config(tree | {"defaults": defaults}, "test")
+        config = build_config(tree, "test")
         observers = [*observers, *([MetricsObserver(output, 5)] if context.is_root else [])]
         self.lean, take = 0, bursts.Bursts._take
 

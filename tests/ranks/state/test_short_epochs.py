@@ -58,7 +58,6 @@ class Job(Observer):
 
     def run(self, engine, *, resume=False, callbacks=(), saving=(), lag=0, **train):
         tree = {
-            "defaults": "0.14",
             "data": {split: f"{self.folder}/{split}" for split in ("train", "validation")},
             "model": {"name": "mlp", "hidden": [8, 8]},
             "optim": {"lr": 0.01, "schedule": "constant"},

@@ -78,11 +78,10 @@ def load(path):
     return xarray.load_dataset(path, engine="h5netcdf", decode_timedelta=False)
 
 
-def train(model="net.py:Identity", more="", *, defaults=True, data="data", status=0, options=""):
+def train(model="net.py:Identity", more="", *, data="data", status=0, options=""):
     """Train for one epoch, with `more` as further settings; return the last evaluation."""
-    first = 'defaults = "0.8"' if defaults else ""
     Path("run.toml").write_text(
-        f'{first}\ndata.train = "{data}"\ndata.validation = "{data}"\nmodel.name = "{model}"\n'
+        f'data.train = "{data}"\ndata.validation = "{data}"\nmodel.name = "{model}"\n'
         'train.epochs = 1\ntrain.global_batch = 2\ntrain.output = "run"\n'
         "train.baselines = false\n" + more.replace("; ", "\n")
     )

@@ -232,7 +232,7 @@ def train(name, kinds):
         model = models[KINDS.index(kind)]
         log = f", log = {family.log}" if family.log and kind != "step" else ""
         Path(f"{kind}.toml").write_text(
-            f'defaults = "0.14"\ndata = {{train = "data/train", validation = "data/test"{log}}}\n'
+            f'data = {{train = "data/train", validation = "data/test"{log}}}\n'
             f'optim = {{name = "adam", lr = 0.02}}\n'
             f'train = {{epochs = 3, global_batch = 8, output = "{kind}"}}\n[model]\n{model}\n'
         )

@@ -25,7 +25,7 @@ def command(line):
     assert main(shlex.split(line)) == 0
 
 
-def train(*observers, resume=False, context=None, defaults=None, **sections):
+def train(*observers, resume=False, context=None, **sections):
     """Train on data/train and data/validation; return the result and the logged lines."""
     tree = {
         "data": {"train": "data/train", "validation": "data/validation"},
@@ -34,8 +34,6 @@ def train(*observers, resume=False, context=None, defaults=None, **sections):
         "train": {"epochs": 1, "global_batch": 8, "output": "run"},
     }
     tree |= {name: tree.get(name, {}) | section for name, section in sections.items()}
-    if defaults:
-        tree["defaults"] = defaults
     config, context, lines = build_config(tree, "test"), context or mpidl.init(), []
     usual = default_observers(config, context, quiet=True)
     trainer = Trainer(config, context, say=lines.append, observers=[*usual, *observers])

@@ -60,7 +60,9 @@ def test_a_deterministic_dataset_trains_as_its_arrays_do(kind, rng):
     labels = {"names": np.array(["c", "a", "b"])[codes], "one-hot": np.eye(3)[codes]}
     y = (labels | {"real": rng.random(40), "numbers": 5 * codes + 1}).get(kind, codes)
     dataset = Listed(x, y)
-    runs = [mpidl.fit(*data, model="mlp", epochs=2, **FAST) for data in ((x, y), (dataset,))]
+    # With four micro-batches, no trial reads a whole batch.
+    options = FAST | {"train": FAST.get("train", {}) | {"micro_batches": 4}}
+    runs = [mpidl.fit(*data, model="mlp", epochs=2, **options) for data in ((x, y), (dataset,))]
     np.testing.assert_array_equal(*map(weights, runs))
     assert 0 < dataset.reads - (40 + 2 * 32) <= 24  # the start-up comparison reads some again
 

@@ -27,7 +27,7 @@ def stored(run):
     return read_all(run.settings["data"]["train"])
 
 
-def test_a_named_label_needs_no_defaults(fit, columns):
+def test_a_label_may_be_named(fit, columns):
     run = fit(columns, "v", validation=columns.transpose())
     np.testing.assert_equal(stored(run), {"u": columns.u.values.T, "v": columns.v.values.T})
     expected = run.predict(columns.u.values.T)
@@ -40,10 +40,9 @@ def test_a_named_label_needs_no_defaults(fit, columns):
     run.fit(columns, "v", epochs=1, verbose=False)
 
 
-@pytest.mark.parametrize("has_defaults", [False, True])
-def test_a_dataset_that_fits_as_a_dict_needs_defaults(fit, columns, has_defaults):
-    run = fit(columns[["u"]], columns.v, **{"defaults": "0.13"} if has_defaults else {})
-    expected = columns.u.values.T if has_defaults else columns.u.values
+def test_a_dataset_that_fits_as_a_dict_is_read_by_its_axes(fit, columns):
+    run = fit(columns[["u"]], columns.v)
+    expected = columns.u.values.T
     np.testing.assert_array_equal(stored(run)["u"], expected)
     np.testing.assert_allclose(stored(run)["label"], -expected, rtol=1e-6)
     np.testing.assert_array_equal(run.predict(columns[["u"]]), run.predict(expected))
@@ -63,13 +62,12 @@ def test_classes_keep_their_values_and_their_samples(fit, columns, form):
     )
 
 
-def test_a_model_of_a_file_reads_a_dataset_by_its_axes_if_a_dict_fails(fit, rng, capsys):
+def test_a_model_of_a_file_reads_a_dataset_by_its_axes(fit, rng):
     u = xarray.DataArray(rng.random((9, 4)), {"level": np.arange(4.0)}, ("time", "level"))
     xarray.Dataset({"u": u, "v": -u}).to_netcdf("a.nc")
     run = fit("a.nc", "v")
     np.testing.assert_array_equal(run.predict(u.T.to_dataset(name="u")), run.predict("a.nc"))
     square = u[:4].T
     np.testing.assert_array_equal(
-        run.predict(square.to_dataset(name="u")), run.predict(square.values)
+        run.predict(square.to_dataset(name="u")), run.predict(square.values.T)
     )
-    assert "plain dict" in capsys.readouterr().err

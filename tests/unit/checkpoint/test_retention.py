@@ -156,12 +156,12 @@ def test_a_file_of_another_run_is_adopted_with_its_frozen_weights(has_links, tmp
         for path in sources:
             path.unlink(missing_ok=True)
             path.write_text(text)
-        retention.keep_former(adopted := retention.adopt(folder, sources[0], 5))
+        adopted = retention.adopt(folder, sources[0], 5)
         partial_path(folder / BEST).write_text("of a killed job")
         for _ in range(2):
             retention.link_best(adopted)
             assert retention.find(folder.parent).samefile(sources[0]) == has_links
-    suffixes = {".former": "a", ".superseded": "a", ".superseded-2": "b", ".superseded-3": "c"}
+    suffixes = {".superseded": "a", ".superseded-2": "b", ".superseded-3": "c"}
     expected = {adopted.name + suffix: text for suffix, text in suffixes.items()}
     expected |= dict.fromkeys([adopted.name, BEST, "frozen-1.h5"], "d")
     assert {path.name: path.read_text() for path in folder.iterdir()} == expected

@@ -47,9 +47,8 @@ def test_small_tensors_get_an_mlp(shape, options, name):
     shard_shapes(shape, shape, options)
     command("init data")
     config = mpidl.load_config("run.toml")
-    assert config.model.name == model_of_fit(defaults="0.12")["name"] == name
+    assert config.model.name == model_of_fit()["name"] == name
     assert bool(config.task.linear_path) == (name == "mlp" and shape == (3, 3))
-    assert model_of_fit(defaults="0.11")["name"] != "mlp"
 
 
 @pytest.mark.core("unet-inputs0-outputs0")
@@ -71,13 +70,7 @@ def test_a_requested_model_is_sized(name, inputs, outputs):
     shard_shapes(inputs, outputs)
     command(f"init data --model {name}")
     command("train run.toml --set train.epochs=1")
-    assert len(model_of_fit(model={"name": name}, defaults="0.12")) > 1
-
-
-@pytest.mark.parametrize(("side", "is_sized"), [(16, False), (20, True)])
-def test_fit_keeps_the_sizes_that_work(side, is_sized):
-    shard_shapes((side, side, 1), (side, side, 1))
-    assert ("channels" in model_of_fit(model={"name": "unet"})) == is_sized
+    assert len(model_of_fit(model={"name": name})) > 1
 
 
 @pytest.mark.parametrize(
@@ -217,11 +210,10 @@ def test_an_fno_for_continuous_fields_gets_the_tuned_optimizer(rng):
     tuned = {"lr": 0.01, "beta2": 0.99, "weight_decay": 0.3}
     assert tomllib.loads(Path("run.toml").read_text())["optim"].items() >= tuned.items()
 
-    def fit(defaults, **given):
-        run = mpidl.fit("data", defaults=defaults, train={"max_steps": 1}, verbose=False, **given)
+    def fit(**given):
+        run = mpidl.fit("data", train={"max_steps": 1}, verbose=False, **given)
         return run.settings["optim"]
 
-    assert fit("0.14").items() >= tuned.items()
-    assert fit("0.13")["lr"] == 0.002
-    assert fit("0.14", model={"name": "fno", "width": 8}) == fit("0.13")
-    assert fit("0.14", optim={"lr": 0.001}).get("beta2") is None
+    assert fit().items() >= tuned.items()
+    assert fit(model={"name": "fno", "width": 8})["lr"] == 0.002
+    assert fit(optim={"lr": 0.001}).get("beta2") is None

@@ -73,25 +73,24 @@ def test_a_setting_that_cannot_apply_gets_a_note(section, key, used, unused, mor
 
 
 @pytest.mark.parametrize(
-    ("defaults", "epoch", "train", "code", "interval", "note"),
+    ("epoch", "train", "code", "interval", "note"),
     [
-        ("0.14", 4, {"epochs": 5000}, "", 200, ""),
-        ("0.14", 4, {"steps": 401, "max_steps": 0}, "", 8, ""),
-        ("0.14", 4, {"epochs": 100}, "", 4, ""),
-        ("0.14", 999, {"epochs": 101}, "", 1998, ""),
-        ("0.14", 1000, {"epochs": 500}, "", 1000, ""),
-        ("0.13", 4, {"epochs": 5000}, "", 4, ""),
-        ("0.13", 4, {"epochs": 5000, "validate_epochs": 7}, "", 28, ""),
-        ("0.14", 4, {"epochs": 5000, "validate_epochs": 1}, "", 4, ""),
-        ("0.14", 4, {"epochs": 5000, "patience": 9}, "", 4, "train.validate_epochs = 50"),
-        ("0.14", 4, {"epochs": 5000, "patience": 9, "validate_epochs": 7}, "", 28, ""),
-        ("0.14", 4, {"epochs": 5000}, "a hook", 4, "a hook may count"),
-        ("0.14", 4, {"epochs": 5000, "validate_epochs": 7}, "a hook", 28, ""),
-        ("0.14", 4, {"epochs": 5000, "validate_epochs": 7}, EPOCH_HOOK, 4, "no effect"),
+        (4, {"epochs": 5000}, "", 200, ""),
+        (4, {"steps": 401, "max_steps": 0}, "", 8, ""),
+        (4, {"epochs": 100}, "", 4, ""),
+        (999, {"epochs": 101}, "", 1998, ""),
+        (1000, {"epochs": 500}, "", 1000, ""),
+        (4, {"epochs": 5000, "validate_epochs": 7}, "", 28, ""),
+        (4, {"epochs": 5000, "validate_epochs": 1}, "", 4, ""),
+        (4, {"epochs": 5000, "patience": 9}, "", 4, "train.validate_epochs = 50"),
+        (4, {"epochs": 5000, "patience": 9, "validate_epochs": 7}, "", 28, ""),
+        (4, {"epochs": 5000}, "a hook", 4, "a hook may count"),
+        (4, {"epochs": 5000, "validate_epochs": 7}, "a hook", 28, ""),
+        (4, {"epochs": 5000, "validate_epochs": 7}, EPOCH_HOOK, 4, "no effect"),
     ],
 )
-def test_the_interval_of_validations(defaults, epoch, train, code, interval, note):
-    plan = RunPlan(configure(defaults=defaults, train=train), epoch, counting_code=code)
+def test_the_interval_of_validations(epoch, train, code, interval, note):
+    plan = RunPlan(configure(train=train), epoch, counting_code=code)
     assert [step for step in range(1, 2 * interval + 1) if plan.validates_at(step)] == [
         interval,
         2 * interval,
@@ -101,7 +100,7 @@ def test_the_interval_of_validations(defaults, epoch, train, code, interval, not
 
 
 def test_the_plateau_schedule_keeps_every_validation():
-    config = configure(defaults="0.14", train={"epochs": 5000}, optim={"schedule": "plateau"})
+    config = configure(train={"epochs": 5000}, optim={"schedule": "plateau"})
     assert RunPlan(config, 4).validation_steps == 4
 
 

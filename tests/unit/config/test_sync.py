@@ -44,8 +44,6 @@ def test_the_length_of_the_warmup(sync, steps):
 @pytest.mark.parametrize(
     ("sync", "more", "words"),
     [
-        ({"compression": "sign"}, {}, "sync.recipe = true"),
-        ({"strategy": "gossip"}, {"optimizer": "adam"}, "sync.recipe = true"),
         (LOCAL, {"optimizer": "sgd"}, ""),
         (LOCAL | {"recipe": True}, {"optimizer": "sgd"}, "sync.recipe has"),
         (LOCAL, {"ranks": 1}, ""),

@@ -1,4 +1,4 @@
-"""Settings of 0.1.0 mean what they meant, in files and on the command line."""
+"""Settings of 0.1.0 mean what they meant in files."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mpidl.config import build_config, load_config, read_model
+from mpidl.config import build_config, load_config
 from mpidl.errors import ConfigError
 
 DATA = '[data]\ntrain = "a"\n'
@@ -87,21 +87,9 @@ def test_a_file_of_0_1_0_means_what_it_meant(tmp_path: Path, name: str) -> None:
     assert len(notes) == 1 and "mpidl 0.1.0" in notes[0]
 
 
-def test_settings_of_both_releases_go_together(tmp_path: Path) -> None:
-    """What the command line says wins over the file, whichever name it uses."""
+def test_the_command_line_overrides_a_converted_file(tmp_path: Path) -> None:
     path = former(tmp_path, '[model]\nname = "mlp"\noptions = { hidden = [8] }')
-    for name in ("model.options.hidden=[4]", "model.hidden=[4]"):
-        model = load_config(path, [name, "train.label_smoothing=0.2"]).to_tree()["model"]
-        assert model["hidden"] == (4,)
-    new = former(tmp_path, '[sync]\ncompression = { name = "topk", ratio = 0.5 }')
-    for given in (["sync.topk_ratio=0.1"], ["sync.compression=topk", "sync.topk_ratio=0.1"]):
-        sync = load_config(new, given).to_tree()["sync"]
-        assert sync["compression"]["ratio"] == 0.1
-    new = former(tmp_path, '[sync]\nstrategy = "local_sgd"\nsteps = 8')
-    assert load_config(new, ["sync.local_sgd.steps=4"]).to_tree()["sync"]["steps"] == 4
-    given = ["sync.strategy=gossip", "sync.mode=async"]  # as of `mpidl compare`
-    assert load_config(new, given).sync.strategy == "async_gossip"
-    assert read_model("resnet", ["synchronised=false"]).to_tree()["synchronized"] is False
+    assert load_config(path, ["model.hidden=[4]"]).to_tree()["model"]["hidden"] == (4,)
 
 
 @pytest.mark.parametrize(

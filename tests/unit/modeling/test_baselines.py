@@ -1,6 +1,5 @@
 """The baselines of a run equal those of NumPy and scikit-learn."""
 
-import argparse
 import copy
 import dataclasses
 import json
@@ -187,8 +186,7 @@ def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
     assert found["mean"]["rmse"] == pytest.approx(rmse(y[:3990].mean(), y[3990:]), rel=1e-3)
 
 
-@pytest.mark.parametrize("release", ["0.9", "0.10"])
-def test_a_declaration_decides_whether_a_metric_scores_the_baselines(release, monkeypatch):
+def test_a_declaration_decides_whether_a_metric_scores_the_baselines(monkeypatch):
     class Undeclared(Metric):
         size = 1
 
@@ -210,33 +208,32 @@ def test_a_declaration_decides_whether_a_metric_scores_the_baselines(release, mo
     monkeypatch.setattr(Regression, "make_metrics", lambda task: [*usual(task), *metrics])
     x = np.random.default_rng(0).normal(size=(50, 3)).astype("f4")
     shard_arrays({"x": x, "y": x[:, 0]}, 40)
-    mean = scores(train(defaults=release)[0])["mean"]
-    assert [type(each).__name__ in mean for each in metrics] == [release == "0.9", True, False]
+    mean = scores(train()[0])["mean"]
+    assert [type(each).__name__ in mean for each in metrics] == [False, True, False]
 
 
 def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
     class Keeping(Metric):
         size = 1
-        mask = None  # constants are no state
-        limits = (0.5, 1.0)
-        key = "factor"
+        scores_baselines = True
 
         def __init__(self):
             self.outputs = []
 
         def add(self, sums, scored):
             self.outputs.extend(scored.outputs)
-            sums += scored.count * settings["factor"] * settings[self.key] * arguments.factor
+            sums += scored.count
 
         def values(self, sums):
             return {type(self).__name__: float(sums[0])}
 
     class Sharing(Keeping):
+        scores_baselines = False
+
         def add(self, sums, scored):
             shared.extend(scored.outputs)
 
-    shared, settings = [], {"factor": 1}
-    arguments = argparse.Namespace(factor=1)
+    shared = []
     keeping = Keeping()
     usual = Regression.make_metrics
     monkeypatch.setattr(Regression, "make_metrics", lambda task: [*usual(task), keeping, Sharing()])

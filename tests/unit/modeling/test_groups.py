@@ -104,12 +104,12 @@ def test_init_chooses_ramps_only_if_they_help_on_held_out_groups():
         assert ("ramps" in tomllib.loads(Path("run.toml").read_text())["data"]) == bool(bend)
 
 
-def test_the_interval_is_a_jackknife_over_groups_only_with_the_new_defaults(capsys):
+def test_the_interval_is_a_jackknife_over_groups(capsys):
     stats = pytest.importorskip("scipy.stats")
     write_table(40)
     command(SHARD)
-    old, lines = train(defaults="0.10")
-    new = train(defaults="0.11")[0]
+    old = train(data={"use_groups": False})[0]
+    new = train()[0]
     true = read("data/validation")["label"]
     gaps = (mpidl.load("run").predict("data/validation") - true) ** 2
     gaps -= (read("data/train")["label"].mean() - true) ** 2
@@ -124,14 +124,13 @@ def test_the_interval_is_a_jackknife_over_groups_only_with_the_new_defaults(caps
         interval = record["baselines"]["result"]["baselines"]["mean"]["interval"]
         assert interval == pytest.approx(list(expected), rel=1e-4)
     assert new.record()["baselines"]["result"]["groups"] == count
-    assert "data.use_groups" in lines
 
 
 @pytest.mark.core
 def test_few_groups_leave_the_verdict_open():
     write_table(12)
     command(SHARD)
-    result, lines = train(defaults="0.11")
+    result, lines = train()
     assert result.comparison.final.verdict == "undecided" and "1 group is too few" in lines
 
 

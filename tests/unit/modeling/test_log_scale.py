@@ -9,7 +9,6 @@ import pytest
 
 import mpidl
 from mpidl import nn
-from mpidl.checkpoint import read_checkpoint
 from mpidl.data.schema.decades import MANY_DECADES, count_decades
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights.safetensors import read_preprocessing
@@ -61,7 +60,6 @@ def test_a_run_equals_one_on_logarithms_taken_by_hand(rng):
     log = {"x[0]": 1e-7, "x[2]": 1e-7, "y": 1e-5}
     result, text = train(data={"log": log}, optim=LEARNING)
     predicted = mpidl.load_model("run")(x)
-    assert read_checkpoint(Path(result.checkpoint)).meta.version == 13
     assert "decades" in page() and "median relative error: " in text
     errors = np.sort(abs(predicted - y)[64:][y[64:] != 0] / abs(y[64:][y[64:] != 0]))
     middle = errors[(len(errors) - 1) // 2]
@@ -165,26 +163,20 @@ def test_init_chooses_the_scale_and_suspects_no_divergence(rng, capsys):
     assert np.median(abs(ratios - 1)) < 0.1
 
 
-@pytest.mark.core("0.13-True")
-@pytest.mark.ci
-@pytest.mark.parametrize(("defaults", "has_log"), [("0.12", False), ("0.13", True)])
-def test_fit_chooses_the_scale_only_with_its_defaults(rng, defaults, has_log):
+def test_fit_chooses_the_scale_and_fine_tuning_keeps_it(rng):
     x = 10 ** rng.uniform(-9, 0, (80, 2))
-    run = mpidl.fit(x, x.prod(axis=1), epochs=1, defaults=defaults, output="run", verbose=False)
-    assert bool(run.predictor.spec.fitted.log) == has_log
+    run = mpidl.fit(x, x.prod(axis=1), epochs=1, output="run", verbose=False)
+    assert run.predictor.spec.fitted.log
     tuned = run.fit(x[:50] / 7, x[:50, 0], epochs=1, output="tuned", verbose=False)
     assert tuned.predictor.spec.fitted.log == run.predictor.spec.fitted.log
 
 
 @pytest.mark.parametrize(
-    ("decades", "options", "has_note"),
-    [(9, {}, True), (1, {}, False), (9, {"data": {"log": False}}, False)],
-    ids=["wide", "narrow", "declined"],
+    ("decades", "options"), [(1, {}), (9, {"data": {"log": False}})], ids=["narrow", "declined"]
 )
-def test_fit_without_defaults_names_them_for_wide_values(rng, capsys, decades, options, has_note):
+def test_fit_keeps_a_linear_scale(rng, decades, options):
     x = 10 ** rng.uniform(-decades, 0, (80, 2))
     run = mpidl.fit(x, x.prod(axis=1), epochs=1, output="run", **options)
-    assert ("pass defaults=" in capsys.readouterr().err) == has_note
     assert not run.predictor.spec.fitted.log
 
 
@@ -264,7 +256,6 @@ def test_a_loop_gets_the_scale_from_its_dataset(rng):
     np.testing.assert_allclose(scaling.restore(scaling.targets(y)).ravel(), y, atol=1e-40)
     assert scaling.restore(np.array([[-9.0]])) == 0  # no training value is negative
     mpidl.save_model("m.h5", model, scaling)
-    assert read_checkpoint(Path("m.h5")).meta.version == 13
     expected = scaling.restore(model.forward(x)[0])
     np.testing.assert_array_equal(mpidl.load_model("m.h5")({"a": a, "b": b}), expected)
     with raises(ConfigError, option="log"):

@@ -52,33 +52,22 @@ def shard_linear(inputs, outputs, count=60):
 )
 def test_baseline_and_path_equal_least_squares(inputs, outputs, count):
     x, y, expected = shard_linear(inputs, outputs, count)
-    result, lines = train(defaults="0.12", task=PATH)
+    result, lines = train(task=PATH)
     assert scores(result)["linear"]["rmse"] == pytest.approx(rmse(expected, y), rel=0.05)
     assert rmse(mpidl.load("run").predict(x), expected) < 0.003
     assert MISSING not in lines
 
 
-@pytest.mark.core("129")
-@pytest.mark.parametrize("outputs", [128, 129])
-def test_earlier_defaults_keep_their_limit_and_state_it(outputs, capsys):
-    shard_linear((5,), (outputs,))
-    result, lines = train(defaults="0.11", task=PATH)
-    command("evaluate run")
-    assert ("linear" in scores(result)) == (outputs == 128)
-    for text in (lines, "".join(capsys.readouterr())):
-        assert (MISSING in text) == ('requires defaults = "0.12"' in text) == (outputs > 128)
-
-
-def test_a_run_with_earlier_defaults_inherits_a_wide_path():
+def test_a_run_inherits_a_wide_path():
     shard_linear((5,), (129,))
-    train(defaults="0.12", task=PATH)
+    train(task=PATH)
     model = {"name": "mlp", "hidden": [8], "weights": "run/checkpoints/best.h5"}
     assert train(model=model, task=PATH, train={"output": "next"})[0].quality.metrics["r2"] > 0.99
 
 
 def test_a_field_with_few_samples_keeps_the_pointwise_model():
     shard_linear((12, 11), (12, 11), 263)
-    assert "the linear model is pointwise" in train(defaults="0.12")[1]
+    assert "the linear model is pointwise" in train()[1]
 
 
 @pytest.mark.parametrize(
@@ -98,7 +87,7 @@ def test_limits_of_a_regression(monkeypatch, module, name, needed, message):
     shard_linear((5,), (130,))
     for limit in (needed, needed - 1):
         monkeypatch.setattr(module, name, limit)
-        assert (message in train(defaults="0.12", task=PATH)[1]) == (limit < needed)
+        assert (message in train(task=PATH)[1]) == (limit < needed)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +102,7 @@ def test_limits_of_a_classification(monkeypatch, module, name, needed, message):
     shard_arrays({"x": x, "y": np.arange(300) % 130}, 260)
     for limit in (needed, needed - 1):
         monkeypatch.setattr(module, name, limit)
-        assert (message in train(defaults="0.12")[1]) == (limit < needed)
+        assert (message in train()[1]) == (limit < needed)
 
 
 def test_init_explains_why_it_omits_the_path(monkeypatch):

@@ -12,20 +12,18 @@ from tests.support.training.outcome import in_temporary_folder  # noqa: F401
 pytestmark = pytest.mark.ci
 
 
-def fit(x, y, defaults="0.13", **data):
-    return mpidl.fit(x, y, model="mlp", data=data, epochs=1, verbose=False, defaults=defaults)
+def fit(x, y, **data):
+    return mpidl.fit(x, y, model="mlp", data=data, epochs=1, verbose=False)
 
 
 @pytest.mark.core
 @pytest.mark.parametrize("data", [{"ramps": 16}, {"robust": True}])
-@pytest.mark.parametrize("defaults", ["0.12", "0.13"])
-def test_rounding_an_input_on_its_plateau_keeps_the_prediction(rng, capsys, data, defaults):
+def test_rounding_an_input_on_its_plateau_keeps_the_prediction(rng, data):
     x = rng.uniform(0, 0.2, (300, 2))
     x[:260, 0] = 0.2263544 - 1e-8 * rng.random(260)
-    run = fit(x, x.sum(axis=1), defaults, **data)
+    run = fit(x, x.sum(axis=1), **data)
     change = abs(run.predict(x) - run.predict(x.round(6))).max()
-    assert (change < 1e-4) == (defaults == "0.13")
-    assert ("almost constant" in capsys.readouterr().err) == (defaults == "0.12")
+    assert change < 1e-4
 
 
 def test_small_values_and_large_offsets_keep_their_ramps(rng):

@@ -23,7 +23,6 @@ class Net(torch.nn.Module):
         return torch.nn.functional.softplus(torch.conv1d(x, self.weight, padding=1))
 """
 RUN = """
-defaults = "0.10"
 data.train = "data"
 model = {name = "net.py:Net", series_channels_first = true}
 loss.name = "torch.nn:CrossEntropyLoss"
@@ -77,12 +76,9 @@ def test_series_get_statistics_by_channel_and_any_length(options, capfd):
     np.testing.assert_allclose(got.swapaxes(1, 2) if options else got, expected, atol=1e-3)
 
 
-def test_earlier_defaults_name_what_is_missing():
+def test_normalize_applies_to_an_unnamed_task():
     Path("run.toml").write_text('data.train = "data"\ntask.normalize = false')
-    notes = []
-    assert "normalize" not in mpidl.load_config("run.toml", note=notes.append).task.to_tree()
-    assert 'add task.name = "regression"' in notes[0]
-    assert mpidl.load_config("run.toml", ['defaults="0.10"']).task.to_tree()["normalize"] is False
+    assert mpidl.load_config("run.toml").task.to_tree()["normalize"] is False
 
 
 @pytest.mark.ci

@@ -61,7 +61,7 @@ def test_wide_series(most, message, excess):
 def test_many_levels_and_copies_with_large_labels(excess):
     arrays = {"x": np.tile(draw(3), (2, 1)), "y": np.tile(draw(256 + excess), (2, 1))}
     shard_arrays(arrays, 24, "--axes y=sample,channel")
-    lines = train(defaults="0.11")[1]
+    lines = train()[1]
     assert lines.count("pools their errors") == lines.count("ignores the large label") == excess
 
 
@@ -81,7 +81,7 @@ def test_limits_of_a_forecast(monkeypatch, module, name, needed, message):
         command(f"index {split}.nc --feature t --label t --frames 1 --ahead 1 --out data/{split}")
     for limit in (needed, needed - 1):
         monkeypatch.setattr(module, name, limit)
-        assert train(defaults="0.8")[1].count(message) == needed - limit
+        assert train(data={"exact_levels": False})[1].count(message) == needed - limit
 
 
 def test_init_explains_why_it_does_not_predict_the_change(monkeypatch):

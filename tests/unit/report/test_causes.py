@@ -45,7 +45,7 @@ def test_a_run_and_its_report_look_at_the_training_error(settings, advice, capsy
 def test_errors_within_rounding_are_a_tie(offset):
     x = np.random.default_rng(0).normal(size=(6000, 2)).astype("f4")
     shard_arrays({"x": x, "y": x.sum(axis=1) + offset}, 5000)
-    result, lines = train(task={"linear_path": True}, train={"global_batch": 2048}, defaults="0.11")
+    result, lines = train(task={"linear_path": True}, train={"global_batch": 2048})
     assert result.comparison.final.verdict == "ties" and lines.count("did not help") <= 1
 
 
@@ -57,23 +57,19 @@ def test_copies_have_equal_numeric_labels(noise, tmp_path):
     assert estimate_copies(tmp_path / "data/train", tmp_path / "data/validation") == 1 - noise
 
 
-@pytest.mark.parametrize(
-    ("defaults", "verdict"), [(None, "loses"), ("0.10", "loses"), ("0.11", "ties")]
-)
-def test_earlier_defaults_compare_even_rounding_errors(defaults, verdict):
+def test_errors_within_the_rounding_tie():
     x = np.random.default_rng(0).normal(size=(6000, 2)).astype("f4")
     shard_arrays({"x": x, "y": x.sum(axis=1)}, 5000)
-    result, _ = train(task={"linear_path": True}, train={"global_batch": 2048}, defaults=defaults)
+    result, _ = train(task={"linear_path": True}, train={"global_batch": 2048})
     comparison = replace(result.comparison.final, model={"rmse": 3e-7})
-    assert comparison.judge(Baseline(LINEAR, {"rmse": 1e-7})) == verdict
+    assert comparison.judge(Baseline(LINEAR, {"rmse": 1e-7})) == "ties"
 
 
-@pytest.mark.parametrize(("defaults", "leaks"), [(None, 1), ("0.10", 1), ("0.11", 0)])
-def test_earlier_defaults_find_copies_by_their_inputs_alone(defaults, leaks):
+def test_equal_inputs_with_other_labels_are_no_copies():
     rng = np.random.default_rng(0)
     x = np.tile(rng.normal(size=(100, 3)), (2, 1))
     shard_arrays({"x": x, "y": rng.normal(size=200)}, 100)
-    assert len(train(defaults=defaults)[0].comparison.leaks) == leaks
+    assert not train()[0].comparison.leaks
 
 
 def shard_column(values, options, capsys):

@@ -182,7 +182,7 @@ def test_following_the_command_helps(capfd):
     np.savez("d.npz", x=x, y=y)
     command("shard d.npz --split 0.8,0.2 --out data")
     Path("run.toml").write_text(
-        'defaults = "0.14"\n[data]\ntrain = "data/train"\nvalidation = "data/test"\n'
+        '[data]\ntrain = "data/train"\nvalidation = "data/test"\n'
         '[model]\nname = "mlp"\nhidden = [32, 32]\n[optim]\nname = "adam"\nlr = 0.003\n'
         '[train]\nglobal_batch = 32\noutput = "runs/a"\n'
     )
@@ -199,7 +199,7 @@ def test_following_the_command_helps(capfd):
 @pytest.mark.ci
 def test_following_the_call_helps(capfd):
     x, y = make_samples()
-    options = {"model": "mlp", "batch_size": 32, "optim": {"lr": 0.003}, "defaults": "0.14"}
+    options = {"model": "mlp", "batch_size": 32, "optim": {"lr": 0.003}}
     first = mpidl.fit(x, y, epochs=20, output="a", **options)
     second = eval(find_next(capfd), {"mpidl": mpidl, "x": x, "y": y})
     assert second.path != first.path

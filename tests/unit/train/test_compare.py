@@ -11,8 +11,6 @@ from tests.support.raising import raises
 
 def test_strategies_are_separated_as_people_write_them() -> None:
     assert [spec.strategy for spec in split_specs("zero,gossip")] == ["zero", "gossip"]
-    (old,) = split_specs("gossip:mode=async,graph=ring")  # as 0.1.0 called async_gossip
-    assert old.overrides[1:] == ("sync.gossip.mode=async", "sync.graph=ring")
     (first, second) = split_specs("zero; gossip:graph=ring,period=2")
     assert first.overrides == ("sync.strategy=zero",)
     assert second.overrides == ("sync.strategy=gossip", "sync.graph=ring", "sync.period=2")

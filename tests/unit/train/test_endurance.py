@@ -18,7 +18,7 @@ from mpidl.checkpoint import read_checkpoint
 from mpidl.checkpoint.file.layout import PendingBlocks
 from mpidl.cli.main import main
 from mpidl.config import build_config
-from mpidl.config.defaults import apply_defaults
+from mpidl.config.recommended import apply_recommended
 from mpidl.data.storage.arrays import tasks
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fault import clock
@@ -174,17 +174,15 @@ def test_a_suspension_is_not_running_time(monkeypatch):
     ("settings", "minutes"),
     [
         ({}, 10),
-        ({"defaults": "0.8"}, 0),
         ({"checkpoint": {"every_minutes": 0}}, 0),
         ({"sync": {"strategy": "local_sgd"}}, 10),
-        ({"sync": {"strategy": "hogwild"}}, 0),
+        ({"sync": {"strategy": "hogwild"}}, None),
     ],
 )
-def test_the_newest_defaults_save_by_the_clock(settings, minutes):
-    config = build_config({"defaults": "0.9", "data": {"train": "data"}} | settings, "test")
-    assert type(config.checkpoint.every_minutes) is float  # YAML rejects subclasses
+def test_a_run_saves_by_the_clock(settings, minutes):
+    config = build_config({"data": {"train": "data"}} | settings, "test")
     for each in (config, build_config(config.to_tree(), "test"), copy.deepcopy(config)):
-        assert apply_defaults(each).checkpoint.every_minutes == minutes
+        assert apply_recommended(each).checkpoint.every_minutes == minutes
 
 
 def test_the_same_call_may_follow_the_repair_of_a_sample():

@@ -29,7 +29,7 @@ def initialize(x, y, options="", shard=""):
 
 
 def fit(x, y, steps=1, **arguments):
-    arguments = {"defaults": "0.14", "output": "run", "verbose": False} | arguments
+    arguments = {"output": "run", "verbose": False} | arguments
     return mpidl.fit(x, y, train={"max_steps": steps}, **arguments)
 
 
@@ -150,12 +150,11 @@ def test_init_has_no_trial_for_a_given_model_a_tiny_table_or_classes(no_trial):
 @pytest.mark.parametrize(
     "arguments",
     [
-        {"defaults": "0.13"},
         {"model": {"name": "mlp", "hidden": [8]}},
         {"optim": {"lr": 0.001}},
         {"privacy": {"noise": 1.0, "clip": 1.0}},
     ],
-    ids=["earlier defaults", "network", "optimizer", "privacy"],
+    ids=["network", "optimizer", "privacy"],
 )
 def test_fit_has_no_trial(no_trial, arguments):
     assert not is_exact(fit(*draw(), **arguments).settings)

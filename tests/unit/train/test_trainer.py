@@ -166,15 +166,15 @@ def test_stopping_at_max_steps_does_not_use_up_patience(
     assert run(folder, context, resume=True, **settings).steps == expected
 
 
-@pytest.mark.core("4-overwrite-4-False")
+@pytest.mark.core("1-overwrite-1-False")
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("saved", "start", "expected", "is_rebuilt"),
     [
         (2, "resume", 2, False),
         (2, "auto_resume", 2, False),
-        (4, "overwrite", 4, False),
-        (2, "overwrite", 4, True),
+        (1, "overwrite", 1, False),
+        (2, "overwrite", 1, True),
         (2, "resume_from", 2, True),
     ],
 )

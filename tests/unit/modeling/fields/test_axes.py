@@ -22,6 +22,7 @@ from tests.support.data.gridded import (  # noqa: E402
 )
 
 pytestmark = pytest.mark.ci
+TRANSPOSED = 'data.named_axes = "transposed"'  # as some stored runs have it
 
 
 @pytest.mark.slow
@@ -85,9 +86,9 @@ def index_cubes(shape=(4, 4, 4)):
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 4, 4), (5, 6, 7)])
 @pytest.mark.parametrize("module", ["Adds", "Either", "Only", "Compensates"])
-def test_volumes_are_corrected_without_defaults(module, shape, capfd):
+def test_volumes_are_corrected_without_named_axes(module, shape, capfd):
     index_cubes(shape)
-    assert train(f"net.py:{module}", defaults=False)["pixel_accuracy"] == 1
+    assert train(f"net.py:{module}", TRANSPOSED)["pixel_accuracy"] == 1
     assert mpidl.Predictor("run").spec.has_permutations == (module != "Compensates")
     assert "shapes:" in capfd.readouterr().err
 
@@ -95,18 +96,18 @@ def test_volumes_are_corrected_without_defaults(module, shape, capfd):
 @pytest.mark.slow
 def test_a_run_that_was_transposed_resumes_as_it_began():
     index_cubes()
-    before = train("net.py:Either", "data.named_axes = false", defaults=False)
-    after = train("net.py:Either", defaults=False, options="--resume --set train.epochs=2")
+    before = train("net.py:Either", "data.named_axes = false")
+    after = train("net.py:Either", options="--resume --set train.epochs=2")
     assert after["pixel_accuracy"] == before["pixel_accuracy"] < 0.8
 
 
-def test_a_transposed_map_is_corrected_without_defaults():
+def test_a_transposed_map_is_corrected_without_named_axes():
     array = xarray.DataArray(
         np.random.default_rng(0).normal(size=(4, 20, 20)), dims=["n", "y", "x"]
     )
     save("a.nc", u=array, v=array.transpose("n", "x", "y"))
     command("index a.nc --feature u --label v --out data")
-    assert train(defaults=False)["rmse"] < 1e-6
+    assert train(more=TRANSPOSED)["rmse"] < 1e-6
 
 
 def index_levels(options="--label q --frames 2 --ahead 1"):
@@ -153,17 +154,10 @@ def test_a_rollout_has_statistics_by_level():
 
 
 @pytest.mark.parametrize(
-    ("more", "defaults", "setting"),
-    [("", True, "data.layout"), ('data.layout = "axes"', True, "named_axes")],
+    ("more", "setting"),
+    [("", "data.layout"), ('data.layout = "axes"', "named_axes")],
 )
-def test_a_shape_error_names_a_setting(more, defaults, setting, capfd):
+def test_a_shape_error_names_a_setting(more, setting, capfd):
     index_levels()
-    train("net.py:Local", f"model.rank = 2; {more}", defaults=defaults, status=1)
+    train("net.py:Local", f"model.rank = 2; {more}", status=1)
     assert setting in capfd.readouterr().err
-
-
-def test_a_run_without_defaults_gets_a_note(capfd):
-    index_levels("--label q --frames 1 --ahead 1")
-    train(more='data.layout = "axes"', defaults=False)
-    assert "named_axes" in capfd.readouterr().err
-    assert len(mpidl.Predictor("run").spec.features[0].std) == 1

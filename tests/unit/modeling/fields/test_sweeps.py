@@ -47,8 +47,8 @@ def write(folder, axes, labels="v", missing=False, **arrays):
     return folder
 
 
-def fit(folder, defaults="0.11", **settings):
-    return mpidl.fit(folder, epochs=1, verbose=False, defaults=defaults, **settings)
+def fit(folder, **settings):
+    return mpidl.fit(folder, epochs=1, verbose=False, **settings)
 
 
 def draw(*shape, seed=0):
@@ -239,23 +239,6 @@ def test_init_chooses_convolutions_only_on_grids(names, label, model):
     assert tomllib.loads(Path("run.toml").read_text())["model"]["name"] == model
 
 
-@pytest.mark.core
-@pytest.mark.parametrize(
-    ("defaults", "names", "size", "text"),
-    [
-        (None, "variable y x", 1e-6, "share the scale"),
-        ("0.10", "variable x z", 1, "taken for a spatial axis"),
-        ("0.10", "variable y x", 1e-6, ""),
-        (None, "variable y x", 1, ""),
-    ],
-)
-def test_earlier_defaults_warn(defaults, names, size, text, capsys):
-    u = draw(2, 4, 8) * np.array([1, size])[:, None, None]
-    fit(write("data", names.split(), u=u, v=2 * u), defaults)
-    messages = capsys.readouterr().err
-    assert text in messages and messages.count('defaults = "0.11"') == bool(text)
-
-
 def test_constant_channels_equal_repeated_fields():
     u, nu, wind = draw(2, 5, 6), 1e-3 * draw(seed=1), draw(3, seed=2) * [1, 10, 100]
     inputs = {"nu": nu, "u": u, "wind": wind}
@@ -280,12 +263,11 @@ def test_constant_channels_equal_repeated_fields():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("defaults", [None, "0.11"])
-def test_constants_in_patches_tiles_and_exports(defaults):
+def test_constants_in_patches_tiles_and_exports():
     inputs = {"nu": draw(), "u": draw(12, 10, 2)}
     write("data", {}, **inputs, v=inputs["u"] ** 2)
     settings = {"data": {"feature": ["nu", "u"]}, "augment": {"patch": {"size": [6, 6]}}}
-    expected = fit("data", defaults, output="run", model=LOCAL, **settings).predict(inputs)
+    expected = fit("data", output="run", model=LOCAL, **settings).predict(inputs)
     command("predict run data --tile 6,6:1 --out tiles.h5")
     with h5py.File("tiles.h5") as file:
         np.testing.assert_allclose(file["value"], expected, atol=1e-4)

@@ -19,7 +19,6 @@ from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader  # no
 from mpidl.log import route_messages  # noqa: E402
 from mpidl.models.weights.module import refresh_module  # noqa: E402
 from mpidl.train.feed.custom_data import open_custom_readers  # noqa: E402
-from mpidl.train.state import saver  # noqa: E402
 from tests.support import custom_runs, seeded_datasets  # noqa: E402
 from tests.support.custom_runs import start, train  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
@@ -162,19 +161,12 @@ def test_legacy_seeds_are_those_of_release_0_4():
 @pytest.mark.ci("Trainer")
 @pytest.mark.slow
 @pytest.mark.parametrize("caller", ["Trainer", "command"])
-def test_a_run_of_an_earlier_release_keeps_its_seeds(context, monkeypatch, caller):
-    def without_setting(config, stored=saver.settings_to_store):
-        tree = stored(config)
-        del tree["data"]["legacy_seeds"]
-        return tree
-
+def test_a_resumed_run_keeps_its_shared_seeds(context, monkeypatch, caller):
     data = held_out("Simulated", {"size": 9})
     legacy = data | {"legacy_seeds": True}
     expected = train(settings("straight", "Simulated", legacy), context)
     assert train(settings("new", "Simulated", data), context)[1] != expected[1]
-    with monkeypatch.context() as patch:
-        patch.setattr(saver, "settings_to_store", without_setting)
-        train(settings("run", "Simulated", legacy, train={"max_steps": 2}), context)
+    train(settings("run", "Simulated", legacy, train={"max_steps": 2}), context)
     if caller == "Trainer":
         monkeypatch.setattr(custom_runs, "follow_checkpoint", lambda config, *_, **__: config)
     for limit in {"max_steps": 4}, {}:

@@ -79,7 +79,6 @@ def test_a_resumed_run_keeps_its_order(context, order):
     train(stored(steps=3, order=order), context)
     train(stored(steps=8), context, resume=True)
     np.testing.assert_array_equal(train(stored(), context, resume=True)[0], expected)
-    assert read_meta("run").version == (4 if order == "lanes" else 6)
 
 
 def test_drop_last_shortens_the_epoch_and_cannot_change_on_a_resume(context):
@@ -97,7 +96,7 @@ def test_fit_permutes_arrays_uniformly_unless_it_resumes_another_order():
     assert read_meta("new").config["data"]["order"] == "uniform"
     mpidl.fit(x, y, epochs=1, output="old", verbose=False, data={"order": "lanes"})
     mpidl.fit(x, y, epochs=2, output="old", verbose=False, resume=True)
-    assert read_meta("old").epoch == 2 and "order" not in read_meta("old").config["data"]
+    assert read_meta("old").epoch == 2 and read_meta("old").config["data"]["order"] == "lanes"
 
 
 @pytest.mark.core("rare-options1")

@@ -34,7 +34,7 @@ def test_view_gives_the_model_that_reshape_gives(classify):
     viewed, reshaped = map(ckpt.read_checkpoint, paths)
     np.testing.assert_allclose(*(c.buffers["parameters"] for c in (viewed, reshaped)), atol=1e-5)
     np.testing.assert_allclose(*(mpidl.load(path).predict_proba(X) for path in paths), atol=1e-5)
-    assert viewed.meta.version == 12 > reshaped.meta.version
+    assert viewed.meta.module_call.is_contiguous is True
 
 
 @pytest.mark.slow

@@ -94,12 +94,14 @@ OF_EACH_JOB = (
     *("train.output", "train.log_every", "train.shares", "train.trace", "train.callbacks"),
     *("train.validate_every", "train.baselines", "train.report_samples", "train.skip_nonfinite"),
     "train.validate_epochs",
-    "defaults",  # a resumed run keeps the checkpoint's
     *("data.named_axes", "data.share_scales", "data.spatial_weights", "data.tile"),  # of fields
     *("data.by_position", "data.exact_levels", "data.aligned_axes"),  # of fields
-    *("data.spatial_axes", "data.ignore_rare_gaps"),  # of fields and forecasts
+    *(
+        "data.spatial_axes",
+        "data.staggered_axes",
+        "data.ignore_rare_gaps",
+    ),  # of fields and forecasts
     "data.use_groups",  # of grouped splits
-    "train.inspect_metrics",
     "model.allow_pickle",
     "train.round_micro_batches",  # it needs several ranks
     *("data.driver", "data.verify", "data.workers", "data.window_bytes", "data.read_bytes"),

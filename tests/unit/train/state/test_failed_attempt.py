@@ -57,7 +57,7 @@ def check(settings, *, is_new):
         "model.hidden=[3]",
         "train.global_batch=4",
         "train.micro_batches=2",
-        "defaults=0.10",
+        "data.share_scales=false",
     ],
 )
 def test_a_changed_setting_starts_a_new_run(change, crash):
@@ -66,7 +66,7 @@ def test_a_changed_setting_starts_a_new_run(change, crash):
 
 
 @pytest.mark.ci("")
-@pytest.mark.parametrize("settings", ["", "defaults=0.10 data.robust=auto task.linear_path=auto"])
+@pytest.mark.parametrize("settings", ["", "data.robust=auto task.linear_path=auto"])
 def test_the_same_settings_continue(settings, crash):
     crash(settings)
     check(settings, is_new=False)

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpidl.checkpoint.file.format import SHARED_FILES_VERSION
 from mpidl.config.load import WRITER
 from mpidl.data import ShardWriter
 from mpidl.errors import ConfigError, DataError, FrozenWeightsError
@@ -98,7 +97,7 @@ def test_frozen_16_bit_weights_come_from_their_own_file():
             (file,) = FOLDER.glob("frozen-*")
             file.unlink()  # as by a purge
             save(Position(1), 3, saver.state())
-        assert file.exists() and read_meta(1).version >= SHARED_FILES_VERSION
+        assert file.exists()
         weight.data.zero_()
         saver.restore()
         assert torch.equal(weight, expected)

@@ -1,4 +1,4 @@
-"""The runs to which `defaults = "0.12"` gives one pass per rank."""
+"""The runs that make one pass per rank by default."""
 
 import numpy as np
 import pytest
@@ -15,7 +15,6 @@ from tests.unit.train.modules.runs import store, train
     ("settings", "count"),
     [
         ({}, 1),
-        ({"defaults": "0.11"}, 4),
         ({"train": {"micro_batches": 4}}, 4),
         ({"parallel": {"pipeline": 2}}, 4),
         ({"privacy": {"epsilon": 1.0, "clip": 1.0}}, 4),
@@ -23,18 +22,18 @@ from tests.unit.train.modules.runs import store, train
     ],
 )
 def test_the_planned_count(settings, count):
-    config = build_config({"defaults": "0.12", "data": {"train": "data"}} | settings, "test")
-    assert plan_micro_batches(config, on_gpus=False).train.micro_batches == count
+    config = build_config({"data": {"train": "data"}} | settings, "test")
+    assert plan_micro_batches(config, on_gpus=False).train.micro_batch_count == count
 
 
-@pytest.mark.parametrize(("first", "count"), [("0.11", 4), ("0.12", 1)])
+@pytest.mark.parametrize(("first", "count"), [({"micro_batches": 4}, 4), ({}, 1)])
 def test_a_resumed_run_keeps_its_count_and_its_bits(tmp_path, context, first, count):
     x = np.random.default_rng(0).normal(size=(48, 5)).astype("f4")
     data = store(tmp_path / "data", context, {"x": x, "label": np.arange(48) % 3})
     sections = {"data": {"train": data}, "model": {"name": "mlp"}}
-    train(tmp_path / "cut", context, defaults=first, train={"max_steps": 1}, **sections)
+    train(tmp_path / "cut", context, train={"max_steps": 1} | first, **sections)
     paths = [
-        train(tmp_path / "cut", context, defaults="0.12", resume=True, **sections),
+        train(tmp_path / "cut", context, resume=True, **sections),
         train(tmp_path / "set", context, train={"micro_batches": count}, **sections),
     ]
     values = [ckpt.read_checkpoint(path).buffers["parameters"] for path in paths]
@@ -45,7 +44,7 @@ def test_a_resumed_run_keeps_its_count_and_its_bits(tmp_path, context, first, co
 def test_the_initial_weights_of_an_instance_are_no_fine_tuning(tmp_path):
     module = pytest.importorskip("torch").nn.Linear(5, 3)
     x = np.random.default_rng(0).normal(size=(48, 5)).astype("f4")
-    mpidl.fit(x, np.arange(48) % 3, model=module, epochs=1, defaults="0.12", output=tmp_path / "a")
+    mpidl.fit(x, np.arange(48) % 3, model=module, epochs=1, output=tmp_path / "a")
     config = ckpt.read_checkpoint(ckpt.list_checkpoints(tmp_path / "a/checkpoints")[0]).meta.config
     assert config["model"]["weights"] and config["train"]["micro_batches"] == 1
 
