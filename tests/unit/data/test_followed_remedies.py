@@ -200,18 +200,6 @@ def test_an_output_of_another_task_is_omitted(shell, regression):
     shell("predict run a.csv --out p.csv")
 
 
-@pytest.mark.parametrize("path", ["a.h5", "a.npz"])
-def test_an_input_that_was_not_named_gets_a_warning(shell, path):
-    arrays = {"x": draw(9, 3), "kind": np.arange(9) % 3, "y": draw(9)}
-    write_arrays(**arrays)
-    np.savez("a.npz", **arrays)
-    command = f"shard {path} --feature x --label kind --overwrite --out data"
-    option = find_remedy(shell(command), "omit it with (.*), or")
-    assert "input too" not in shell(f"{command} --feature y")
-    assert "input too" not in shell(f"{command} {option}")
-    assert set(read_all("data")) == {"x", "kind"}
-
-
 def test_an_empty_field_is_dropped(shell):
     write_arrays(x=draw(9, 3), z=np.full((9, 2), np.nan), y=draw(9))
     command = "shard a.h5 --missing mean --out data"

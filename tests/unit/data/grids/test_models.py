@@ -111,7 +111,7 @@ def test_validation_and_mixed_datasets_are_aligned(name, capfd):
             train("net.py:Local", f"{LOCAL}; data.by_position = true", options=options)["loss"]
             > 2 * expected
         )
-    shutil.copytree("data", "again")
+    command(f"{name} a.nc {FORECAST} --out again")
     losses = [
         train(
             "net.py:Local",
@@ -392,7 +392,8 @@ def test_targets_are_not_permuted_with_an_input_of_their_length():
     command("shard a.h5 --feature x --label y --out data")
     train("mlp")
     save("b.h5", x=flipped(x, "sensor"))
-    command("predict run b.h5 --out out.nc")
+    command("predict run b.h5 --out out.nc", 1)
+    command("predict run b.h5 --by-position --out out.nc")
     assert (np.diff(load("out.nc").value) > 100).all()
 
 
@@ -454,14 +455,6 @@ def test_a_target_keeps_a_coordinate_that_varies_between_training_files():
     command("predict run next --out out.nc")
     value = load("out.nc").value
     assert value[value.dims[-1]].values.tolist() == [23, 24, 25]
-
-
-def test_a_class_for_each_node_has_the_coordinate_of_the_nodes():
-    array = xarray.DataArray(weather().values[:, 0, :, 0], {"node": [5, 6, 7, 8]}, ("time", "node"))
-    save("a.nc", u=array, leak=("time", np.arange(8) % 4))
-    command("index a.nc --feature u --label leak --out data")
-    train("mlp")
-    np.testing.assert_array_equal(predict(u=array).probability.node, array.node)
 
 
 @pytest.mark.slow

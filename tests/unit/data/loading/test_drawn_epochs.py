@@ -5,13 +5,13 @@ import random
 import threading
 import zlib
 from contextlib import closing
-from dataclasses import replace
 from itertools import islice, product
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from mpidl.comm.context import Context
 from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.loading import last_batch
 from mpidl.data.loading.drawing import Strata, apportion
@@ -297,7 +297,7 @@ def test_only_threads_that_may_call_mpi_read(driver, allows_threads, reader):
     callers = set()
     context = None
     if allows_threads is not None:
-        context = SimpleNamespace(threads_allowed=allows_threads, threads=3)
+        context = Mock(Context, threads_allowed=allows_threads, threads=3)
     with closing(Loader(Recording(), LaneSampler(60, 5, window=3), comm=context)) as loader:
         assert len(list(loader.epoch(0))) == 12
     prefetches = driver == "posix" or (driver, allows_threads) == ("mpio", True)

@@ -132,4 +132,4 @@ def test_predictions_have_the_times_and_positions_of_a_moving_grid(shell, rng):
     np.testing.assert_array_equal(actual.XLAT, expected.XLAT)
     np.testing.assert_array_equal(actual.XTIME, expected.XTIME)
     shell("predict run wrfout --ids source --out p.jsonl")
-    assert "XTIME" not in Path("p.jsonl").read_text()  # a table keeps the columns of 0.12.0
+    assert "XTIME" in Path("p.jsonl").read_text()

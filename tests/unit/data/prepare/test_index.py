@@ -361,6 +361,7 @@ def test_impossible_manifests(tmp_path: Path, index: Index, name: str) -> None:
 def test_shards_of_mpidl_have_checksums(make_dataset: Any) -> None:
     folder, _ = make_dataset(20, 2)
     edit_manifest(lambda tree: tree["shards"][0].update(sha256=None))(folder)
+    edit_manifest(lambda tree: tree["shards"][0].pop("index"))(folder)
     with pytest.raises(DataError, match="no SHA-256"):
         Reader(folder)
 

@@ -42,7 +42,7 @@ def index(arguments):
 def test_later_damage_raises(arguments, eager_bytes, monkeypatch):
     monkeypatch.setattr("mpidl.data.storage.reader.EAGER_BYTES", eager_bytes)
     assert index(arguments) == 0
-    assert read_dataset("view")[1].version == 12 and not [*Path("view").glob("index-*")]
+    assert read_dataset("view")[1].shards[0].holds_index and not [*Path("view").glob("index-*")]
     zero_values(SHARD, "u")
     with raises(DataError, file=str(SHARD.absolute())):
         read_dataset("view")

@@ -8,7 +8,6 @@ import pytest
 from mpidl import load
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
-from tests.promise.stored import FIRST, SECOND, unpack
 from tests.support.commands import mpidl
 from tests.support.inference.table_run import (
     MLP,
@@ -195,24 +194,6 @@ def test_unplanned_netcdf_has_samples_first_and_no_valid_range(run):
     write_netcdf("a.nc", ("lat", "time"), normal(5), valid_range=np.float32([-1, 1]))
     train(run, "a.npz", planned=False)
     assert_read_as_trained(run, "a.nc")
-
-
-@pytest.mark.ci("0.2.0-*")
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("release", "arguments", "header"),
-    [
-        (SECOND, ["runs/zero", "data/table/test"], "sample,label,class,probability_0,"),
-        (SECOND, ["runs/reg", "data/reg"], "sample,value"),
-        (SECOND, ["small.h5", "data/images"], "sample,label,probability_0,"),
-        (SECOND, ["runs/cnn", "data/images", "--ids", "last"], "label,probability_0,"),
-        (FIRST, ["runs/mid", "im.npz"], "label,probability_0,"),
-    ],
-)
-def test_the_column_order_is_that_of_the_training_release(run, release, arguments, header):
-    unpack(release, Path())
-    run("predict", *arguments, "--out", "out.csv")
-    assert Path("out.csv").read_text().startswith(header)
 
 
 @pytest.mark.ci

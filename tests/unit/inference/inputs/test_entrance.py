@@ -137,11 +137,10 @@ def test_the_keys_of_a_dict_need_not_be_strings(tmp_path):
     np.testing.assert_array_equal(run.predict({870: b, 440: a}), expected)
 
 
-def test_a_list_that_names_no_columns_of_a_file_is_ignored(tmp_path, monkeypatch, capsys):
+def test_a_list_that_names_no_columns_of_a_file_is_rejected(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    run = train("")
-    assert run.evaluate("raw.csv", ["cat", "dog"]) == run.evaluate("raw.csv")
-    assert "y is ignored" in capsys.readouterr().err
+    with pytest.raises(mpidl.MpidlError, match="cat"):
+        train("").evaluate("raw.csv", ["cat", "dog"])
 
 
 def test_predictions_have_the_axes_of_a_data_array(tmp_path):
