@@ -35,6 +35,7 @@ def configure(context, tmp_path):
             "model": {"name": f"{JOBS}:{name}", **(model or {})},
             "train": {"epochs": 2, "global_batch": 8, "output": str(folder / "run")},
         }
+        tree["train"] |= sections.pop("train", {})
         return build_config(tree | sections, "test")
 
     return build

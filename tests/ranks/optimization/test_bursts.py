@@ -48,7 +48,7 @@ VARIANTS = {
 class Run:
     """A finished run. `lean` is the number of this rank's steps that were in bursts."""
 
-    def __init__(self, context, folder, has_bursts=True, observers=(), **sections):
+    def __init__(self, context, folder, observers=(), *, has_bursts=True, **sections):
         output = folder / ("lean" if has_bursts else "single")
         train = {"epochs": 2, "global_batch": 4, "micro_batches": 1, "log_every": 5}
         sections["train"] = train | {"output": str(output)} | sections.get("train", {})
@@ -67,6 +67,8 @@ class Run:
         with closing(trainer), pytest.MonkeyPatch.context() as patch:
             patch.setattr(bursts.Bursts, "_take", counted)
             patch.setattr(bursts, "MAX_FRACTION", 8)
+            if not has_bursts:
+                patch.setattr("mpidl.train.step.asynchronous.can_burst", lambda *arguments: False)
             trainer.prepare()
             patch.setattr(torch, "is_unusual", lambda: self._is_unusual(trainer), raising=False)
             self.result = trainer.run()
@@ -93,9 +95,9 @@ def one_worker(context, monkeypatch):
 def test_bursts_equal_single_steps(context, shared_path, one_worker, monkeypatch, variant):
     warnings = []
     monkeypatch.setattr("mpidl.log.logger.warning", warnings.append)
-    single = Run(context, shared_path, "0.11", **VARIANTS[variant])
+    single = Run(context, shared_path, has_bursts=False, **VARIANTS[variant])
     expected = list(warnings)
-    lean = Run(context, shared_path, "0.12", **VARIANTS[variant])
+    lean = Run(context, shared_path, **VARIANTS[variant])
     assert not single.lean and (lean.lean >= 8 or not context.is_root)
     values = [run.parts.model.parameters.values for run in (lean, single)]
     np.testing.assert_allclose(*values, atol=2e-6)
@@ -110,10 +112,10 @@ def test_bursts_equal_single_steps(context, shared_path, one_worker, monkeypatch
 @pytest.mark.ci
 def test_scalar_labels_take_one_backward_pass(context, shared_path, one_worker, monkeypatch):
     monkeypatch.setattr(runs, "Y", runs.Y[:, 0])
-    single = Run(context, shared_path, "0.11", **VARIANTS["mean"])
+    single = Run(context, shared_path, has_bursts=False, **VARIANTS["mean"])
     extend = TorchLoss.extend_graph
     with mock.patch.object(TorchLoss, "extend_graph", autospec=True, side_effect=extend) as spy:
-        lean = Run(context, shared_path, "0.12", **VARIANTS["mean"])
+        lean = Run(context, shared_path, **VARIANTS["mean"])
     assert spy.call_count >= lean.lean >= 8 * context.is_root
     values = [run.parts.model.parameters.values for run in (lean, single)]
     np.testing.assert_allclose(*values, atol=2e-6)
@@ -121,7 +123,7 @@ def test_scalar_labels_take_one_backward_pass(context, shared_path, one_worker, 
 
 def test_bursts_need_no_kernel_for_rows(context, shared_path, one_worker, monkeypatch):
     monkeypatch.setattr("mpidl.nn.torch.lean._find_row_kernel", lambda ops: None)
-    single, lean = (Run(context, shared_path, defaults) for defaults in ("0.11", "0.12"))
+    single, lean = (Run(context, shared_path, has_bursts=flag) for flag in (False, True))
     assert lean.lean >= 8 or not context.is_root
     values = [run.parts.model.parameters.values for run in (lean, single)]
     np.testing.assert_allclose(*values, atol=2e-6)
@@ -129,14 +131,14 @@ def test_bursts_need_no_kernel_for_rows(context, shared_path, one_worker, monkey
 
 @pytest.mark.ci
 def test_all_ranks_together_take_each_step_once(context, shared_path):
-    run = Run(context, shared_path, "0.12")
+    run = Run(context, shared_path)
     assert context.comm.allreduce(run.lean) > 0
     assert context.comm.allreduce(run.parts.strategy.staleness.total()) == TICKETS
 
 
 @pytest.mark.parametrize("options", [{"train": {"micro_batches": 4}}, {"observers": [History()]}])
 def test_micro_batches_and_step_observers_keep_single_steps(context, shared_path, options):
-    assert not Run(context, shared_path, "0.12", **options).lean
+    assert not Run(context, shared_path, **options).lean
 
 
 def test_a_stop_ends_a_burst(context, shared_path, one_worker, monkeypatch):
@@ -146,7 +148,7 @@ def test_a_stop_ends_a_burst(context, shared_path, one_worker, monkeypatch):
         stop_requested = property(lambda self: bool(stages))
 
     monkeypatch.setattr(bursts.Bursts, "_stage", lambda *args: stages.append(1) or stage(*args))
-    run = Run(context, shared_path, "0.12", [Stopper()])
+    run = Run(context, shared_path, [Stopper()])
     assert run.result.stopped and (run.lean, run.result.steps) == (0, 1)
 
 
@@ -167,5 +169,5 @@ def test_an_error_in_a_burst_is_explained(context, shared_path, one_worker, monk
         stop_requested = property(lambda self: bool(errors))
 
     monkeypatch.setattr(bursts.Bursts, "run", caught)
-    Run(context, shared_path, "0.12", [Stopper()], model={"use": use})
+    Run(context, shared_path, [Stopper()], model={"use": use})
     assert not context.is_root or text in errors[0]
