@@ -19,7 +19,7 @@ from mpidl.parallel.pipeline.schedule import SCHEDULES, check_plan
 from mpidl.parallel.section import ParallelConfig
 from mpidl.performance.split import DividedTraining
 from mpidl.performance.stages import Blueprint
-from mpidl.train.micro_batch_count import prefers_one_pass
+from mpidl.train.micro_batches import prefers_one_pass
 from mpidl.train.step.divided import check_divisible
 
 if TYPE_CHECKING:
