@@ -31,6 +31,7 @@ from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays, is_cut
+from mpidl.data.schema.grid_comparison import ALIGNED_AXES
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import ConfigError, DataError, MpidlError, ShapeError
@@ -49,7 +50,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
 from mpidl.log import WarningText, logger
 from mpidl.modeling.by_name import (
-    describe_other_axes,
+    compare_labeled_grids,
     has_channels_first,
     has_named_columns,
     read_arrays,
@@ -261,14 +262,14 @@ class Trained:
         """Read named values like a file, unless the model knows no axes."""
         spec = self.spec
         is_whole = is_xarray_dataset(pair.x)
-        has_axes = is_whole or bool(describe_other_axes(spec, pair.x))
+        has_axes = is_whole or bool(compare_labeled_grids(spec, pair.x).misordered)
         requires_axes = is_whole and expects_axes(spec)
-        is_by_axes = (has_axes and expects_axes(spec)) or (is_whole and spec.grids)
+        is_by_axes = has_axes and (expects_axes(spec) or spec.grids)
         try:
             if is_by_axes and (file := as_labeled_file(pair, spec)):
                 return open_file(file)
         except DataError as error:
-            if requires_axes or error.setting == "data.aligned_axes":
+            if requires_axes or error.setting == ALIGNED_AXES:
                 raise
         try:
             return self._open_by_position(pair, scored=scored)

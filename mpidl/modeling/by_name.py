@@ -16,7 +16,7 @@ from mpidl.comm.transport import array_module, is_device
 from mpidl.data.schema.column_units import describe_other_units, list_units
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid
-from mpidl.data.schema.grid_comparison import TRAINING_DATA
+from mpidl.data.schema.grid_comparison import TRAINING_DATA, GridComparison, compare_grids
 from mpidl.data.schema.missing import fill_masked
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ranges import Indices
@@ -159,18 +159,27 @@ def check_labeled_values(spec: InputSpec, batch: object, fields: Sequence[FieldS
     known = {field.name: field.units or "" for field in fields} | list_units(spec.plan)
     for text in describe_other_units(units, known, "x", TRAINING_DATA, "the input"):
         warn_of_input(spec, text)
-    if difference := describe_other_axes(spec, given):
-        remedy = "give it the order of the training data, with transpose or sel"
-        raise DataError(f"x is read by position, but {difference}", where="x", remedy=remedy)
+    findings = compare_labeled_grids(spec, given)
+    if not (spec.grids or NO_GRIDS).by_position:
+        findings.check_order("x", TRAINING_DATA, "its plain values")
+    for text in findings.warnings("x", TRAINING_DATA):
+        warn_of_input(spec, text)
 
 
-def describe_other_axes(spec: InputSpec, batch: object) -> str:
-    """Return how xarray's axes or coordinates have another order than in training, or ""."""
-    given = _select_labeled(batch, spec.features)
-    for name, grid in (spec.grids or NO_GRIDS).fields.items():
-        if name in given and (difference := _compare_axes(given[name], grid)):
-            return f"{name!r} {difference}"
-    return ""
+def compare_labeled_grids(spec: InputSpec, batch: object) -> GridComparison:
+    """Return how the axes and coordinates of xarray's values differ from the trained ones."""
+    findings = GridComparison()
+    grids = (spec.grids or NO_GRIDS).fields
+    for name, array in _select_labeled(batch, spec.features).items():
+        if name in grids and array.ndim == 1 + len(grids[name].axes):
+            findings.include(compare_grids(_read_sample_grid(array), grids[name], aligns=False))
+    return findings
+
+
+def _read_sample_grid(array: DataArray) -> FieldGrid:
+    from mpidl.data.sources.grids.reading import read_xarray_grid
+
+    return read_xarray_grid(array, lambda name: array[name].to_numpy()).without(0)
 
 
 def _select_labeled(batch: object, fields: Sequence[FieldSpec]) -> dict[str, DataArray]:
@@ -185,20 +194,6 @@ def warn_of_input(spec: InputSpec, text: str) -> None:
     if text not in spec._given_warnings:
         spec._given_warnings.add(text)
         logger.warning(text)
-
-
-def _compare_axes(array: DataArray, grid: FieldGrid) -> str:
-    dims = tuple(map(str, array.dims[1:]))
-    if len(dims) != len(grid.names):
-        return ""
-    if any(dim != name and dim in grid.names for dim, name in zip(dims, grid.names, strict=True)):
-        return f"has the axes {', '.join(dims)} instead of {', '.join(grid.names)}"
-    for axis, dim in enumerate(dims):
-        if dim == grid.names[axis] and dim in array.coords and grid.along(axis):
-            trained, given = grid.array(dim).ravel(), array[dim].to_numpy()
-            if given.shape == trained.shape and (given.argsort() != trained.argsort()).any():
-                return f"has its coordinate {dim!r} in another order than {TRAINING_DATA}"
-    return ""
 
 
 def list_given_names(batch: object) -> list[str]:

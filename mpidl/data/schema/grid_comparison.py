@@ -96,7 +96,7 @@ def _match_ranks(actual: list[Values], expected: list[Values]) -> Indices:
     return order
 
 
-def is_counter(coordinate: GridCoordinate | None) -> bool:
+def is_numbering(coordinate: GridCoordinate | None) -> bool:
     """Return whether a coordinate only numbers its positions, and so does not identify an axis."""
     values = coordinate.values.values if coordinate else np.empty(0)
     return any(np.array_equal(values, first + np.arange(len(values))) for first in (0, 1))
@@ -173,14 +173,19 @@ class GridComparison:
         self.different = other.different | self.different
         self.permuted |= other.permuted
 
+    @property
+    def misordered(self) -> Sides:
+        """The differences in only the order of the positions or of the dimensions."""
+        names = {*self.permuted, DIMENSIONS}
+        return {name: sides for name, sides in self.different.items() if name in names}
+
     def check_order(self, here: str, there: str, option: str = BY_POSITION) -> None:
         """Raise DataError if the positions or dimensions stay in another order than the expected.
 
         Args:
             option: What the user sets to keep the stored positions.
         """
-        names = {*self.permuted, DIMENSIONS}
-        if sides := {name: texts for name, texts in self.different.items() if name in names}:
+        if sides := self.misordered:
             raise DataError(
                 f"cannot align the order of {describe_sides(sides, here, there)}",
                 file=here,
@@ -356,7 +361,7 @@ def _is_permutation(grid: FieldGrid, name: str, expected: GridCoordinate) -> boo
     if len(coordinate.axes) != 1:
         return False
     own = grid.along(coordinate.axes[0])
-    if own and own is not coordinate and not is_counter(own):
+    if own and own is not coordinate and not is_numbering(own):
         return False  # it only describes the positions that `own` identifies
     order = find_order(coordinate.values.values, expected.values.values)
     return order is not None and is_reordered(order)

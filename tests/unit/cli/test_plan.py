@@ -171,7 +171,7 @@ def test_split_counts_one_pass_unless_there_is_a_pipeline(run_file, capsys):
         return [next(way for way in ways if way["mesh"][key] == 2) for key in ("data", "pipeline")]
 
     one, four = plan("train.micro_batches=1"), plan("train.micro_batches=4")
-    assert plan("defaults=0.12") == [one[0], four[1]] != four
+    assert plan("train.seed=0") == [one[0], four[1]] != four
 
 
 @pytest.mark.parametrize(

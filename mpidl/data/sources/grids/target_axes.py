@@ -20,7 +20,7 @@ from mpidl.data.schema.grid import (
 from mpidl.data.schema.grid_comparison import (
     are_same_values,
     compare_grids,
-    is_counter,
+    is_numbering,
     match_axes,
 )
 from mpidl.data.sources.layout.dates import decode_times
@@ -41,7 +41,7 @@ def link_target_axes(
             match: Literal["name", "values", "numbering"] = "name"
             partner = _find_named_axis(target, axis, grid)
             if partner is None:
-                match = "numbering" if is_counter(target.along(axis)) else "values"
+                match = "numbering" if is_numbering(target.along(axis)) else "values"
                 partner = _find_renamed_axis(target, axis, grid)
             if partner is not None:
                 is_same = is_same_axis((target, axis), (grid, partner))

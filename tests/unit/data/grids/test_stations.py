@@ -80,6 +80,8 @@ def test_stations_that_a_field_may_index_are_rejected(names, setting, capfd):
     for given in ("b.nc", "b", shuffled, shuffled.level):
         with raises(DataError, setting="data.aligned_axes"):
             run.predict(given)
+    with raises(DataError, setting="data.aligned_axes"):
+        mpidl.load_model("run")(shuffled.level)
     capfd.readouterr()
     for line in ("predict run a.nc b.nc --out x.nc", "evaluate run b", "evaluate run b.nc"):
         command(line, 1)
@@ -97,6 +99,8 @@ def test_a_run_by_position_accepts_any_order():
     expected = np.ravel(mpidl.load("run").predict(shuffled.level.values))
     for files in ("b.nc", "b"):
         np.testing.assert_allclose(predict(files), expected, rtol=1e-5)
+    for function in (mpidl.load("run").predict, mpidl.load_model("run")):
+        np.testing.assert_allclose(np.ravel(function(shuffled.level)), expected, rtol=1e-5)
 
 
 def test_names_beside_a_numbering_are_compared():

@@ -5,6 +5,7 @@ import random
 import threading
 import zlib
 from contextlib import closing
+from dataclasses import replace
 from itertools import islice, product
 from unittest.mock import Mock
 
@@ -297,7 +298,7 @@ def test_only_threads_that_may_call_mpi_read(driver, allows_threads, reader):
     callers = set()
     context = None
     if allows_threads is not None:
-        context = Mock(Context, threads_allowed=allows_threads, threads=3)
+        context = Mock(Context, threads_allowed=allows_threads, threads=3, cores=Mock(used=1))
     with closing(Loader(Recording(), LaneSampler(60, 5, window=3), comm=context)) as loader:
         assert len(list(loader.epoch(0))) == 12
     prefetches = driver == "posix" or (driver, allows_threads) == ("mpio", True)
