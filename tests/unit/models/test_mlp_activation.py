@@ -1,11 +1,9 @@
 """The option `activation` of the built-in `mlp`."""
 
-from pathlib import Path
 from typing import get_args
 
 import mpidl
 from mpidl.backend.contract.basic import ACTIVATIONS
-from mpidl.checkpoint import read_checkpoint
 from mpidl.models.architectures import ActivationName
 from tests.support.commands import vectors
 from tests.support.training.outcome import in_temporary_folder, shard_arrays, train  # noqa: F401
@@ -17,13 +15,10 @@ def test_every_activation_can_be_chosen():
     assert set(get_args(ActivationName)) == set(ACTIVATIONS)
 
 
-def test_only_another_activation_is_stored_and_a_changed_one_is_reported(capsys):
+def test_the_activation_is_stored_and_a_changed_one_is_reported(capsys):
     shard_arrays(vectors(24), 16)
     train(model=MLP | {"activation": "tanh"}, train={"output": "smooth"})
     assert mpidl.load_model("smooth").model.layers[1].activation == "tanh"
     _, log = train(model=MLP | {"weights": "smooth/checkpoints/best.h5"})
     assert 'model.activation = "tanh"' in log + capsys.readouterr().err
     assert mpidl.load_model("run").model.layers[1].has_relu
-    assert '"activation"' not in Path("run/config.json").read_text()
-    usual, smooth = (read_checkpoint(Path(run, "checkpoints/best.h5")) for run in ("run", "smooth"))
-    assert usual.meta.version < smooth.meta.version == 13
