@@ -39,6 +39,8 @@ FIRST = {
     "mpidl.optim": "Optimizer",
 }
 HEADER = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
+# `fit` and `fleet.init` accept this argument and ignore it, so no program should pass it.
+IGNORED_ARGUMENT = "defaults"
 SECTION = re.compile(r"(Args|Attributes|Raises|Returns|Yields|Examples?|Notes?):")
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
@@ -225,7 +227,8 @@ def signature(name: str, function: Any, returns: bool = True) -> str:
             default=empty if parameter.default is empty else Verbatim(literal(parameter.default)),
         )
         for parameter in original.parameters.values()
-        if parameter.name not in ("self", "cls") and not parameter.name.startswith("_")
+        if parameter.name not in ("self", "cls", IGNORED_ARGUMENT)
+        and not parameter.name.startswith("_")
     ]
     result = original.return_annotation
     arrow = f" -> {result}".replace(" ", "\0") if returns and isinstance(result, str) else ""
@@ -244,9 +247,9 @@ def literal(value: Any) -> str:
     return text if is_plain and "<" not in text and len(text) <= 40 else "..."
 
 
-def markdown(docstring: str | None, attributes: Collection[str] = ()) -> Iterator[str]:
-    """Convert a Google-style docstring to blocks of Markdown, with only these attributes."""
-    text = inspect.cleandoc(docstring or "")
+def markdown(docstring: str | None, attributes: Collection[str] | None = None) -> Iterator[str]:
+    """Convert a Google-style docstring to blocks of Markdown, with only `attributes` if given."""
+    text = re.sub(rf"\n +{IGNORED_ARGUMENT}: .*", "", inspect.cleandoc(docstring or ""))
     text = re.sub(r"(?<!`)docs/([\w/-]+)\.md(#[\w-]+)?", r"[\1](../../\1.md\2)", text)
     section = ""
     for block in filter(None, re.split(r"\n\n+", text)):
@@ -261,7 +264,7 @@ def markdown(docstring: str | None, attributes: Collection[str] = ()) -> Iterato
         if section in ("Returns", "Yields", "Note", "Notes"):
             yield wrap(f"{label} {body}")
             continue
-        if section == "Attributes":
+        if section == "Attributes" and attributes is not None:
             rows = re.split(r"\n\b", body)
             body = "\n".join(row for row in rows if row.partition(":")[0] in attributes)
             if not body:

@@ -159,6 +159,8 @@ def test_every_setting_is_documented(kind: type[Section]) -> None:
     for key in kind.keys():
         described = issubclass(kind, Selection) or documented(kind).get(key)
         assert described, f"{kind.__qualname__}.{key} is not described"
+        if any(name.endswith(f".{key}") for name in declared.internal_settings()):
+            continue
         assert re.search(rf"[`.]{key}[`.]|\[{key}", text), f"docs/reference/settings.md lacks {key}"
     for key, (other, _) in kind.NEEDS.items():
         assert key in kind.keys() and other in kind.keys()
