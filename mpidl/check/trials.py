@@ -247,7 +247,7 @@ class Trials:
         if not self.config.train.sets_micro_batches:  # the first run is the job as it is given
             self.is_split_by_ranks = trainer.parts.unsplit_reason == BY_DEFAULT
             chosen = trainer.config.train
-            split = chosen.micro_batches, chosen.round_micro_batches
+            split = chosen.micro_batch_count, chosen.round_micro_batches
             self.config = with_micro_batches(self.config, *split)
         with _closing(trainer):
             trainer.prepare(resume=resume)

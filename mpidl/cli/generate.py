@@ -126,7 +126,7 @@ class _Generation:
             read = partial(read_prompt_lines, paths[0], options.get("encoding", ""))
             return list(context.on_root(read, f"reading {paths[0]}", list[str]))
 
-        prompts = args.prompt
+        prompts: Sequence[str] = args.prompt
         if paths and not prompts:
             try:
                 files = resources.enter_context(

@@ -26,7 +26,6 @@ from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error,
 from mpidl.generation.engine import Finished, Reason, Request, check_request
 from mpidl.generation.fallback.layer_state import LayerStateWatch
 from mpidl.generation.fallback.padding import PaddingRules
-from mpidl.generation.sampling import Sampling
 from mpidl.log import logger
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
@@ -349,7 +348,7 @@ class TransformersEngine:
         """Return the logits (2, prompts, vocabulary) of a prefill pass and a decoding pass."""
         # An encoder-decoder model may have a smaller vocabulary for its output.
         token = min(self.vocabulary // 4, 5)
-        rows = [_Row(0, Request(prompt), 3, Sampling(), tokens=[token]) for prompt in prompts]
+        rows = [_Row(0, Request(prompt), 3, tokens=[token]) for prompt in prompts]
         with closing(_GenerateCall(rows, self._bind_generate(rows))) as call:
             return np.stack([call.advance(), call.advance()])
 

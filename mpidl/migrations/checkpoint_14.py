@@ -60,7 +60,7 @@ def migrate(tree: Tree) -> Tree:
 
 def _infer_facts(old: Meta) -> Tree:
     """Return the facts that only the writer's release shows."""
-    facts: Tree = {}
+    facts: dict[str, bool] = {}
     if old.release in ("0.3.0", "0.4.0"):  # their users wrote the template into the prompt
         facts["uses_chat_template"] = False
     if old.numbers or old.release.startswith(("0.2.", "0.3.", "0.4.", "0.5.")):  # 0.1.0 has numbers
