@@ -91,12 +91,6 @@ class BucketExchange:
             return exact
         return exact + round(self.compressor.sent * self._count_senders())
 
-    def estimate_link_ratio(self) -> float:
-        """Return a link's bytes with quantization over those without; 0 for other compressors."""
-        bits = getattr(self.compressor, "bits", 0)
-        size, nodes = self.group.size, self.group.node_count
-        return bits / 32 * self._count_senders() * (1 - 1 / size) / (1 - 1 / nodes)
-
     def _count_senders(self) -> float:
         """Return how many times one rank's compressed bytes leave the first node."""
         if self.levels is not None or not hasattr(self.compressor, "bits"):
