@@ -118,7 +118,6 @@ class LoadedModel(ABC):
     Attributes:
         files: The files that it was loaded from.
         lock: Held during a user's call, because all calls share one workspace and one grid size.
-        release: The release that wrote its checkpoint, or "".
         decodes_images: Whether image files are decoded as `mpidl shard` does.
         split: Runs the passes of a Hugging Face model that is split over a group of ranks.
     """
@@ -133,7 +132,6 @@ class LoadedModel(ABC):
     batch_size: int
     stored_models: StoredModels
     loss_state: RunState | None = None
-    release = ""
     decodes_images = True
     split: PagedModel | None = None
 
@@ -266,7 +264,6 @@ class LoadedRun(LoadedModel):
         self.meta = meta
         self.title = "custom" if meta.is_hand_built else self.config.model.name
         self.stored_models = meta.pretrained
-        self.release = meta.release
         self.batch_size = max(
             self.config.train.global_batch // self.config.train.micro_batch_count, 1
         )

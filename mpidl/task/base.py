@@ -653,7 +653,7 @@ def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
         return task
     features = tuple(replace(field, shape=shapes[field.name]) for field in spec.features)
     rank = len(features[0].arrangement.space) if features[0].permutation else 2
-    if not features[0].axes and len(spec.shape) > 1 and task.needs_label:
+    if not features[0].axes and task.needs_label and len(spec.shape) > 1:
         rank = len(spec.shape) - 1
     old, new = (fields[0].model_shape[:rank] for fields in (spec.features, features))
 

@@ -143,7 +143,7 @@ class GenerationWork(RecordWork):
             name = self._names.get("prompt", "messages")
             return replace(item.record, fields={name: fields.get("prompt")}).text(name)
         messages = read_messages(fields["messages"])
-        if self._is_former or not _has_answer(messages):
+        if self._began_without_bounds or not _has_answer(messages):
             return fields["messages"]
         while _has_answer(messages):
             messages.pop()
@@ -161,7 +161,7 @@ class GenerationWork(RecordWork):
         if (messages := self._fields(item).get("messages")) and _has_answer(
             read_messages(messages)
         ):
-            if self._is_former:
+            if self._began_without_bounds:
                 logger.warning("this job was begun with answers in its prompts (see --restart)")
             else:
                 yield "a final assistant message is a reference answer, and is not in the prompt"

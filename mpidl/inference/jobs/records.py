@@ -83,7 +83,7 @@ class RecordWork(ChunkWork):
         self._names = mapping.names
         self._repeats = repeats
         self._keys = {KEY if key == SAMPLE else key: key for key in files.keys}  # by column
-        self._is_former = False  # whether it continues a job without `chunk_bounds`
+        self._began_without_bounds = False  # whether it continues a job without `chunk_bounds`
         self._kept: dict[range, list[RecordInput]] = {}
         self._kept_bytes = 0
 
@@ -103,8 +103,8 @@ class RecordWork(ChunkWork):
 
     def follow(self, begun: BegunJob) -> None:
         layout = self.layout
-        self._is_former = begun.bounds is None
-        added = list(self._keys)[1:] if self._is_former else []
+        self._began_without_bounds = begun.bounds is None
+        added = list(self._keys)[1:] if self._began_without_bounds else []
         self._keys = {column: key for column, key in self._keys.items() if column not in added}
         columns = {name: column for name, column in layout.columns.items() if name not in added}
         self.layout = replace(layout, chunk=begun.chunk, bounds=begun.bounds, columns=columns)
@@ -337,7 +337,7 @@ class RecordPrediction(RecordWork):
 
     def _fields(self, item: RecordInput) -> dict[str, Any]:
         fields = super()._fields(item)
-        if self._matched and item.record.file in self._matched and not self._is_former:
+        if self._matched and item.record.file in self._matched and not self._began_without_bounds:
             names = self._file_classes[item.record.file]
             if type(label := fields.get(LABEL, -1)) in (int, float) and label in range(len(names)):
                 fields[LABEL] = names[int(label)]
@@ -354,7 +354,7 @@ class RecordPrediction(RecordWork):
         if not isinstance(self._metrics, _ClassMetrics):
             return
         known = self.predictor.class_names
-        if self._is_former and self._matched:
+        if self._began_without_bounds and self._matched:
             logger.warning("this job was begun with classes that match by position (--restart)")
         elif self._file_classes:
             lines = (describe_classes(n, known, show_content) for n in self._file_classes.values())
