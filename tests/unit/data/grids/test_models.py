@@ -412,11 +412,11 @@ def test_stations_are_aligned_unless_classes_may_name_them(classes, capfd):
     command("index b.nc --feature u --label kind --out other")
     for data in ("b.nc", "alike", "other"):
         capfd.readouterr()
-        command(f"evaluate run --data {data} --json")
+        command(f"evaluate run --data {data} --json", int(classes > 2))
         output, messages = capfd.readouterr()
-        assert (json.loads(output)["loss"] == pytest.approx(expected)) == (classes == 2)
-        assert ("only the order of 'station'" in messages) == (classes > 2)
-    predict(u=flipped(array, "station"))
+        assert ("cannot align the order of 'station'" in messages) == (classes > 2)
+        assert classes > 2 or json.loads(output)["loss"] == pytest.approx(expected)
+    command("predict run b.nc --out out.nc", int(classes > 2))
     assert any("aligned the order" in text for text in list_warnings(capfd)) == (classes == 2)
 
 
