@@ -1,6 +1,7 @@
 """The warning of equal copies, and the advice for scripts that expect another launcher."""
 
 import ast
+import errno
 import os
 from types import SimpleNamespace
 
@@ -115,3 +116,8 @@ def test_a_connection_or_a_graph_capture_ends_the_watch(
     monkeypatch.setattr(copies, "current_gpu", lambda: SimpleNamespace(type=gpu))
     monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: captures)
     assert train(tmp_path, 0, [0.1]).is_active == is_active
+
+
+def test_a_script_that_opens_the_terminal_gets_a_remedy():
+    error = OSError(errno.ENXIO, "No such device or address", "/dev/tty")
+    assert "sys.stdin" in remedies.advise_on_failure(error)

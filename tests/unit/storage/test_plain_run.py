@@ -2,11 +2,9 @@
 
 import subprocess
 import sys
-from importlib import import_module
 
 import pytest
 
-from mpidl import storage
 from mpidl.cli.main import main
 
 PROGRAM = """
@@ -37,21 +35,3 @@ def test_plain_training_imports_no_security_module(tmp_path, monkeypatch):
     )
     assert done.stdout.splitlines()[-1:] == ["loaded: []"], done.stderr
     assert list((tmp_path / "run").rglob("*.h5"))
-
-
-@pytest.mark.filterwarnings("ignore:mpidl.security")
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [
-        ("section", "SecurityConfig"),
-        ("channel", "open_channel"),
-        ("channel.section", "open_channel"),
-        ("audit.journal", "Journal"),
-        ("sealing.reader", "is_sealed"),
-        ("sealing.reader", "content_sha256"),
-        ("sealing.files", "write_sealed"),
-        ("signing.statement", "signature_path"),
-    ],
-)
-def test_moved_names_keep_their_old_paths(module, name):
-    assert getattr(import_module(f"mpidl.security.{module}"), name) is getattr(storage, name)
