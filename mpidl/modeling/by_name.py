@@ -162,8 +162,8 @@ def check_labeled_values(spec: InputSpec, batch: object, fields: Sequence[FieldS
     findings = compare_labeled_grids(spec, given)
     if not (spec.grids or NO_GRIDS).by_position:
         findings.check_order("x", TRAINING_DATA, "its plain values")
-    for text in findings.warnings("x", TRAINING_DATA):
-        warn_of_input(spec, text)
+    for warning in findings.warnings("x", TRAINING_DATA):
+        warn_of_input(spec, warning)
 
 
 def compare_labeled_grids(spec: InputSpec, batch: object) -> GridComparison:

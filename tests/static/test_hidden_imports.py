@@ -80,7 +80,8 @@ def find_named_packages(trees):
 def read_exceptions():
     """Return (module, package) for the rows of the architecture page's table of exceptions."""
     page = (ROOT / "docs/architecture.md").read_text()
-    return set(re.findall(r"^\| `(mpidl\.[\w.]+)` \| `mpidl\.(\w+)[\w.]*` \|", page, re.MULTILINE))
+    row = r"^\| `(mpidl\.[\w.]+)` \| `mpidl\.([\w*]+)[\w.]*` \|"
+    return set(re.findall(row, page, re.MULTILINE))
 
 
 def test_a_fixed_module_is_imported_by_a_statement():
