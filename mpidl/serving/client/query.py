@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.formats import detect_format, open_source
 from mpidl.data.opener.function import describe_expected_input
+from mpidl.data.schema.grid_comparison import ALIGNED_AXES
 from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.errors import DataError, MpidlError, PlatformError
 from mpidl.files import reading
@@ -107,6 +108,8 @@ def _read_for_step(path: Path, model: ModelDescription, spec: InputSpec) -> Arra
             arrays = opened.read()
         return fit_inputs({name: arrays[name] for name in names}, model, path)
     except (DataError, KeyError) as error:
+        if isinstance(error, DataError) and error.setting == ALIGNED_AXES:
+            raise
         reason = error.what if isinstance(error, DataError) else f"it has no {error}"
         logger.warning(f"the columns of {path} are taken by position: {reason}")
     return fit_inputs(read_arrays(path), model, path)
