@@ -51,6 +51,12 @@ def continue_with_all_reduce(run):
     return run(" ".join([LOOPS, *(f"{name}:allreduce" for name in names)]))
 
 
+def continue_epochs(run):
+    """The stored loop of `gossip` lacks its recipe, so the files do not fix its final loss."""
+    result = run(f"{LOOPS} allreduce zero gossip hogwild async_gossip", 2)
+    return result | {"gossip: learns": result["gossip: final loss"] < result["gossip: saved loss"]}
+
+
 def predict_maps(run, name, data):
     return describe_values(predict_values(run, name, data))
 
@@ -61,7 +67,7 @@ CHECKS_OF_0_11 = [
     (r"0.11.0: data: read", command, "programs/read_data.py data place sweep"),
     (r"data: join again", join_again),
     (r"models: evaluate with constants", command, "evaluate models/learned.h5 data/sweep/test"),
-    (r"epochs: on 2 ranks", command, f"{LOOPS} allreduce zero gossip hogwild async_gossip", 2),
+    (r"epochs: on 2 ranks", continue_epochs),
     (
         r"epochs: on 3 .*",
         command,
