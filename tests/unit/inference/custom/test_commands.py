@@ -83,7 +83,7 @@ def test_lightning_module_is_checked_and_predicts(command):
     command(f"train {settings}")
     run = mpidl.load("run")
     assert command("evaluate run")["loss"] == min(run.metrics["loss"])
-    assert run.predict("data.py:Clouds")["batch"].tolist() == [index // 2 for index in range(22)]
+    assert run.predict("data.py:Clouds")["batch"].tolist() == [index // 8 for index in range(22)]
 
 
 def test_run_of_fit_keeps_its_collate_function(command):
