@@ -17,8 +17,10 @@ from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.comm.polling import sleep_with_progress
+from mpidl.data.storage.folder import create_unfinished
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.files import partial_path, publish, remove_tree, sharedfs, write_file
+from mpidl.files import sharedfs, sync_tree, write_file
+from mpidl.files.folders import replace_folder
 from mpidl.files.lock import taking_turns
 from mpidl.observe.metrics import read_metrics
 from mpidl.report.stored import RESULT_FILES
@@ -107,9 +109,8 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
         ConfigError: The target already exists.
     """
     _check_target(source, target, overwrite=overwrite)
-    partial = partial_path(target)
-    remove_tree(partial)
-    (partial / "checkpoints").mkdir(parents=True)
+    partial = create_unfinished(target.resolve())
+    (partial / "checkpoints").mkdir()
     for file in {ckpt.find(source), source if source.is_file() else newest(source)}:
         name = ckpt.BEST if file == source else file.name
         for part in (file, signature_path(file)):
@@ -129,9 +130,8 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
     tree["train"]["output"] = str(target)
     write_file(partial / SETTINGS, write_settings(tree, target / SETTINGS).encode())
     write_file(partial / MARK, _mark(source, about))
-    if overwrite and target.exists():
-        shutil.rmtree(target)
-    publish(partial, target)
+    sync_tree(partial)
+    replace_folder(partial, target.resolve())
 
 
 def _check_target(source: Path, target: Path, *, overwrite: bool) -> None:
@@ -145,8 +145,6 @@ def _check_target(source: Path, target: Path, *, overwrite: bool) -> None:
     elif not target.is_dir() or (any(target.iterdir()) and not (target / "checkpoints").is_dir()):
         what, remedy = "the destination exists, and is not a run folder", "name another folder"
     elif overwrite or not any(target.iterdir()):
-        if not overwrite:
-            target.rmdir()
         return
     else:
         what, remedy = (

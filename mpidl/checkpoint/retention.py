@@ -15,7 +15,7 @@ from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, Un
 from mpidl.checkpoint.file.reader import frozen_files, read_best_score, read_step
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.errors import CheckpointError, outage_code
-from mpidl.files import meant, partial_path, sync
+from mpidl.files import meant, partial_path, replace_path, sync
 from mpidl.files.outages import (
     ignoring_outages,
     retrying,
@@ -171,7 +171,7 @@ def _link(path: Path, name: Path) -> None:
         if outage_code(error):
             raise
         sync(shutil.copyfile(path, partial))
-    partial.replace(name)
+    replace_path(partial, name)
     partial.unlink(missing_ok=True)  # renaming does nothing if both are links to one file
 
 
@@ -254,7 +254,7 @@ def set_aside_later(folder: Path, loaded: Path, step: int) -> list[Path]:
 
 def rename_checkpoint(path: Path, name: Path) -> None:
     """Rename a checkpoint, and its signature with it."""
-    path.replace(name)
+    replace_path(path, name)
     if (signature := signature_path(path)).is_file():
         signature.replace(signature_path(name))
 

@@ -140,8 +140,7 @@ def save_script(submission: Submission, text: str) -> None:
     """Write a submission's job script and JSON record. Call it before submitting the job."""
     script = Path(submission.script)
     script.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    write_file(script, text.encode())
-    script.chmod(0o700)
+    write_file(script, text.encode(), mode=0o700)
     encoded = msgspec.json.format(msgspec.json.encode(add_version(submission)), indent=1)
     write_file(script.with_suffix(".json"), encoded + b"\n")
 

@@ -69,7 +69,7 @@ fi"""
 _RUNS_PYTHON = re.compile(r"(^|[\s/])python[\d.]*\s|\.py(\s|$)|\s-m\s*$")
 CLEAR_NOTES = """\
 # Job ids can repeat, so files that a first start finds here belong to another job.
-[ -n "${SLURM_RESTART_COUNT:-}" ] || rm -f "$notes".*
+[ "${SLURM_RESTART_COUNT:-0}" != 0 ] || rm -f "$notes".*
 """
 
 

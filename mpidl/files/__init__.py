@@ -32,6 +32,7 @@ from mpidl.errors import (
     strerror,
     unreadable,
 )
+from mpidl.files.permissions import create_private, keep_permissions
 from mpidl.installed import locate_pages
 from mpidl.log import logger
 from mpidl.messages import MessageText
@@ -120,32 +121,58 @@ def is_own(folder: Path) -> bool:
 
 
 @contextmanager
-def write_atomically(path: Path | str, *, durable: bool = True) -> Iterator[Path]:
+def write_atomically(
+    path: Path | str, *, durable: bool = True, mode: int | None = None
+) -> Iterator[Path]:
     """Yield a temporary path, and rename it to `path` at the end of the block.
 
-    Readers never see a partial file. If the block raises, the temporary file is removed.
+    Readers never see a partial file. If the block raises, the temporary file is removed. A file
+    that is replaced keeps its permissions.
 
     Args:
         durable: Call fsync, so that the file survives a power failure.
+        mode: The file's mode, whatever the umask and the replaced file are; 0o600 for a secret.
     """
     final = Path(path)
     partial = partial_path(final)
     try:
+        if mode is None:
+            prepare_partial(final)
+        else:
+            create_private(partial)
         yield partial
         if durable:
-            publish(partial, final)
+            publish(partial, final, mode=mode)
         else:
-            partial.replace(final)
+            replace_path(partial, final, mode)
     except BaseException:
         with suppress(OSError):
             partial.unlink(missing_ok=True)
         raise
 
 
-def write_file(path: Path | str, content: bytes | memoryview) -> None:
+def write_file(path: Path | str, content: bytes | memoryview, *, mode: int | None = None) -> None:
     """Write `content` to `path`, see `write_atomically`."""
-    with write_atomically(path) as partial:
+    with write_atomically(path, mode=mode) as partial:
         partial.write_bytes(content)
+
+
+def prepare_partial(final: Path) -> Path:
+    """Return `partial_path`. If `final` exists, create that file, for its owner only."""
+    partial = partial_path(final)
+    if final.is_file():
+        create_private(partial)
+    return partial
+
+
+def replace_path(partial: Path, final: Path, mode: int | None = None) -> None:
+    """Rename a file or folder, with `mode` or else the permissions of what it replaces."""
+    if mode is None:
+        keep_permissions(final, partial)
+    elif stat.S_IMODE(partial.stat().st_mode) != mode:
+        with suppress(PermissionError):  # a file system without modes
+            partial.chmod(mode)
+    partial.replace(final)
 
 
 def partial_path(path: Path) -> Path:
@@ -153,15 +180,17 @@ def partial_path(path: Path) -> Path:
     return path.with_name(path.name + ".partial")
 
 
-def publish(partial: Path, final: Path, *, is_repeatable: bool = True) -> None:
-    """Fsync a complete file, or a directory with its content, and rename it.
+def publish(
+    partial: Path, final: Path, *, is_repeatable: bool = True, mode: int | None = None
+) -> None:
+    """Fsync a complete file, or a directory with its content, and rename it by `replace_path`.
 
     Args:
         is_repeatable: Whether the caller can write the file again if it exists. If not, an outage
             after the rename is only a warning.
     """
     sync_tree(partial)
-    partial.replace(final)
+    replace_path(partial, final, mode)
     with _after_naming(final, is_repeatable):
         sync(final.parent)
 

@@ -9,17 +9,31 @@ from __future__ import annotations
 import glob
 import secrets
 import shutil
+import stat
 from contextlib import suppress
 from pathlib import Path
 
 from mpidl.files import remove_tree, sharedfs, sync
 from mpidl.files.outages import retry_io, retrying
+from mpidl.files.permissions import copy_permissions, keep_permissions
 from mpidl.log import logger
 
 
-def name_unfinished(final: Path) -> Path:
-    """Return a new name under which the folder `final` can be written."""
-    return final.with_name(f"{final.name}-{secrets.token_hex(4)}.partial")
+def create_partial_folder(final: Path) -> Path:
+    """Create a folder with a new name, in which the folder `final` can be written.
+
+    If `final` exists, the new folder is private, and its files inherit the group and the default
+    ACL that they would in `final`.
+    """
+    partial = final.with_name(f"{final.name}-{secrets.token_hex(4)}.partial")
+    if not final.is_dir():
+        partial.mkdir(parents=True)
+        return partial
+    partial.mkdir(stat.S_IRWXU)
+    copy_permissions(final, partial)
+    with suppress(OSError):  # it is no more open than `final`
+        partial.chmod(partial.stat().st_mode & (stat.S_ISGID | stat.S_IRWXU))
+    return partial
 
 
 def list_temporary(final: Path, suffix: str) -> list[Path]:
@@ -39,7 +53,9 @@ def move(source: Path, target: Path) -> None:
 
 
 def replace_folder(partial: Path, final: Path) -> None:
-    """Rename a folder from `name_unfinished` to `final`, and delete the previous `final`.
+    """Rename a folder from `create_partial_folder` to `final`, and delete the previous `final`.
+
+    The folder and its content keep the previous permissions.
 
     Raises:
         OSError: A rename has failed; `final` is unchanged.
@@ -48,6 +64,7 @@ def replace_folder(partial: Path, final: Path) -> None:
     retry_io(lambda: sync(partial))
     replaces = retry_io(final.exists)
     if replaces:
+        retry_io(lambda: keep_permissions(final, partial))
         move(final, old)
     try:
         move(partial, final)

@@ -13,9 +13,11 @@ from typing import Any
 from mpidl import checkpoint as ckpt
 from mpidl.comm.context import Context
 from mpidl.data.admission import DataAccess
+from mpidl.data.storage.folder import create_unfinished
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.extras import load_extra
-from mpidl.files import partial_path, publish, remove_tree, sync, sync_tree, writing
+from mpidl.files import publish, remove_tree, sync, sync_tree, writing
+from mpidl.files.permissions import keep_permissions
 from mpidl.inference.export.formats import AUTO, EXPORTERS, SHARD_MIB, Exporter, FolderLayout
 from mpidl.inference.export.preprocessing import list_outer_parts
 from mpidl.inference.predict import Predictor
@@ -150,16 +152,16 @@ class HuggingFaceFolder(Exporter):
     @contextmanager
     def _writing(self) -> Iterator[Path]:
         """Yield a temporary folder, whose files are published if the `with` block succeeds."""
-        partial = partial_path(self.path)
-        remove_tree(partial)
+        with writing(self.path):
+            partial = create_unfinished(self.path.resolve())
         try:
             with writing(self.path):
-                partial.mkdir(parents=True)
                 yield partial
                 if not self.path.exists():
                     publish(partial, self.path)
                     return
                 sync_tree(partial)  # before the previous export is deleted
+                keep_permissions(self.path, partial)
                 written = [path.relative_to(partial) for path in (*partial.rglob("*"), partial)]
                 for pattern in _STALE if (partial / CONFIG).exists() else ():
                     for stale in self.path.glob(pattern):

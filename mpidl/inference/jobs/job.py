@@ -282,7 +282,7 @@ class PredictionJob:
         if not layout.seal_for:
             work.scratch = file.parent
         kind = SealedStore if layout.seal_for else PredictionFile
-        store = kind(file, layout, context, restart=restart)
+        store = kind(file, layout, context, restart=restart, is_private=out.is_file())
         try:
             check_inputs_unchanged(work, store, context, skips=settings.errors is not None)
         except BaseException:

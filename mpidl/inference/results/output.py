@@ -13,7 +13,7 @@ import numpy as np
 from mpidl.comm import phases
 from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError
-from mpidl.files import check_folder, partial_path, publish, publish_new, writing
+from mpidl.files import check_folder, partial_path, prepare_partial, publish, publish_new, writing
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.inference.results.layout import LENGTHS, OFFSETS, SIZES, PredictionLayout, split_ragged
 from mpidl.storage import SealFor, choose_protection, write_stream
@@ -209,6 +209,7 @@ def write_result(
     partial = partial_path(path)
     try:
         with writing(path):
+            prepare_partial(path)
             write_stream(partial, pieces, choose_protection(seal_for).create_key())
             publish_result(partial, path, source, overwrite=overwrite)
     finally:

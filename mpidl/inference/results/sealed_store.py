@@ -31,11 +31,17 @@ class SealedStore(PredictionFile):
     """A `PredictionFile` whose chunks are encrypted."""
 
     def __init__(
-        self, final: Path, layout: PredictionLayout, context: Context, *, restart: bool
+        self,
+        final: Path,
+        layout: PredictionLayout,
+        context: Context,
+        *,
+        restart: bool,
+        is_private: bool = False,
     ) -> None:
         self._secret = b"", b""  # key and identity
         self._protection = choose_protection(layout.seal_for, context)
-        super().__init__(final, layout, context, restart=restart)
+        super().__init__(final, layout, context, restart=restart, is_private=is_private)
         self._secret = context.bcast_object(self._secret, tuple[bytes, bytes])
         self._cipher = ChunkCipher(self._secret)
 

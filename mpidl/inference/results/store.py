@@ -73,6 +73,7 @@ class PredictionFile:
     Args:
         final: Path of the complete file.
         restart: Discard the output of an interrupted prediction.
+        is_private: Close the unfinished files to others, as when they will replace a file.
 
     Attributes:
         pending: Chunks that are still to be computed, ascending.
@@ -83,9 +84,16 @@ class PredictionFile:
     """
 
     def __init__(
-        self, final: Path, layout: PredictionLayout, context: Context, *, restart: bool
+        self,
+        final: Path,
+        layout: PredictionLayout,
+        context: Context,
+        *,
+        restart: bool,
+        is_private: bool = False,
     ) -> None:
         self.final = final
+        self._is_private = is_private
         self.path = partial_path(final)
         self.layout = layout
         self._is_netcdf = final.suffix == NETCDF
@@ -155,7 +163,7 @@ class PredictionFile:
             with writing(self.path):
                 self._make()
         with writing(self.path), hdf5.open_file(self.path) as file:
-            self._parts.folder.mkdir(exist_ok=True)
+            self._parts.folder.mkdir(0o700 if self._is_private else 0o777, exist_ok=True)
             sync(self.path.parent)
             if (bounds := self.layout.bounds) is not None and not np.array_equal(
                 file.get(BOUNDS), bounds
@@ -199,7 +207,7 @@ class PredictionFile:
 
     def _make(self) -> None:
         columns = self.layout.columns
-        with write_atomically(self.path) as temporary:
+        with write_atomically(self.path, mode=0o600 if self._is_private else None) as temporary:
             with hdf5.open_file(temporary, "w", track_order=self._is_netcdf) as file:
                 for name, (shape, dtype) in self._shapes().items():
                     allocate(file, name, shape, np.dtype(dtype), zeros=name not in columns)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from mpidl.errors import outage_code
 from mpidl.files import remove_tree, sharedfs, sync
+from mpidl.files.permissions import copy_permissions, read_permissions
 from mpidl.launch.files.record import SCRATCH_PREFIX
 from mpidl.log import logger
 
@@ -233,27 +234,10 @@ def _create_like(partial: Path, target: Path) -> bool:
     try:
         partial.parent.mkdir(0o700, exist_ok=True)
         partial.touch()
-        if partial.stat().st_gid != (group := target.stat().st_gid):
-            os.chown(partial, -1, group)
-        permissions = _read_permissions(target)
-        for name in _read_permissions(partial)[1].keys() - permissions[1].keys():
-            os.removexattr(partial, name)  # inherited from the folder's default ACL
-        shutil.copystat(target, partial)
-        # `copystat` ignores attributes that it cannot set.
-        return _read_permissions(partial) == permissions
+        copy_permissions(target, partial)
+        return read_permissions(partial) == read_permissions(target)
     except OSError:
         return False
-
-
-def _read_permissions(path: Path) -> tuple[int, dict[str, bytes]]:
-    """Return the mode of a file, and its POSIX or NFSv4 ACLs by attribute name."""
-    try:
-        names = [name for name in os.listxattr(path) if name.startswith("system.")]
-    except OSError as error:
-        if error.errno != errno.ENOTSUP:
-            raise
-        names = []
-    return path.stat().st_mode, {name: os.getxattr(path, name) for name in names if "acl" in name}
 
 
 def _is_disk_full(error: Exception, partial: Path) -> bool:

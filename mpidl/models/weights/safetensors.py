@@ -104,7 +104,7 @@ def save_tensors(tensors: Tensors, path: Path | str, about: Mapping[str, str]) -
             return
         with write_atomically(path) as partial:
             partial.touch()
-            mode = partial.stat().st_mode  # from the umask; `save_file` would set mode 0600
+            mode = partial.stat().st_mode  # `save_file` would set mode 0600
             library.save_file(dict(tensors), partial, metadata)
             partial.chmod(mode)
     except (OSError, error_type) as error:

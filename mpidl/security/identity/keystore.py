@@ -155,8 +155,7 @@ def _write(path: Path, content: bytes, mode: int) -> None:
     try:
         with open(handle, "wb") as file:
             file.write(content)
-            os.fchmod(handle, mode)
-        publish(partial, path)
+        publish(partial, path, mode=mode)
     except BaseException:
         with suppress(OSError):
             partial.unlink(missing_ok=True)

@@ -54,11 +54,14 @@ def unseal_file(path: Path, target: Path) -> None:
         DataError: A file cannot be read or written, or `path` is not encrypted.
         SecurityError: No available key decrypts the file.
     """
-    with writing(target), write_atomically(target) as partial, reading(path):
-        partial.unlink(missing_ok=True)
-        handle = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with open(handle, "wb") as out, SealedFile(path) as file:
-            out.writelines(file.pieces())
+    with (
+        writing(target),
+        write_atomically(target, mode=0o600) as partial,
+        reading(path),
+        open(partial, "wb") as out,
+        SealedFile(path) as file,
+    ):
+        out.writelines(file.pieces())
 
 
 def check_file(path: Path) -> None:

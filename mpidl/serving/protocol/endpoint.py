@@ -18,7 +18,7 @@ from typing import Annotated
 import msgspec
 
 from mpidl.errors import ConfigError, DataError, wrap
-from mpidl.files import read_error, write_atomically, writing
+from mpidl.files import read_error, write_file, writing
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 
@@ -179,10 +179,9 @@ def announced(
 
 def write_endpoint(endpoint: Endpoint, path: Path) -> None:
     """Write an endpoint file atomically. It is never readable by other users."""
-    with write_atomically(path) as partial:
-        partial.unlink(missing_ok=True)  # of a server that was killed
-        with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(msgspec.json.format(msgspec.json.encode(endpoint), indent=2) + b"\n")
+    write_file(
+        path, msgspec.json.format(msgspec.json.encode(endpoint), indent=2) + b"\n", mode=0o600
+    )
 
 
 def _is_there(endpoint: Endpoint, path: Path) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mpidl.files import partial_path, publish
+from mpidl.files import prepare_partial, publish
 
 CallbackState = dict[str, Any]  # the result of `ModelCheckpoint.state_dict`
 _PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")
@@ -66,6 +66,6 @@ def _link_or_copy(source: str, target: str) -> None:
 
 
 def _copy_whole(source: str, target: str) -> None:
-    unfinished = partial_path(Path(target))
+    unfinished = prepare_partial(Path(target))
     shutil.copyfile(source, unfinished)
     publish(unfinished, Path(target))

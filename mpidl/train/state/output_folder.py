@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import stat
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -54,6 +56,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
         )
     if not overwrite:
         _keep_metrics(output)
+    _keep_private(folder, existing)
     patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS, PROVISIONAL)
     old = (path for pattern in patterns for path in folder.glob(pattern))
     results = (output / name for name in (METRICS, *RESULT_FILES))
@@ -66,6 +69,14 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     for path in (output / "tensorboard").glob("events.*"):
         path.unlink()
     folder.mkdir(parents=True, exist_ok=True)
+
+
+def _keep_private(folder: Path, checkpoints: list[Path]) -> None:
+    """Close a folder to those who could not read its checkpoints, since new files replace them."""
+    for readable, access in (stat.S_IRGRP, stat.S_IRWXG), (stat.S_IROTH, stat.S_IRWXO):
+        with suppress(PermissionError, FileNotFoundError):
+            if not all(path.stat().st_mode & readable for path in checkpoints):
+                folder.chmod(folder.stat().st_mode & ~access)
 
 
 def _keep_provisional(checkpoint: Path) -> None:

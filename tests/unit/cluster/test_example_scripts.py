@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from mpidl.cluster.script import CLEAR_NOTES
 from tests.paths import ROOT
 
 pytestmark = pytest.mark.ci
@@ -54,3 +55,11 @@ def test_only_a_program_that_saves_is_requeued_without_limit(
     command = ["bash", ROOT / f"examples/toolkit/{script}.sbatch"]
     ended = subprocess.run(command, cwd=tmp_path, env=variables, timeout=60, check=False)
     assert (tmp_path / "requeued").exists() == is_requeued == (ended.returncode == 0)
+
+
+@pytest.mark.parametrize(("count", "is_kept"), [("", False), ("0", False), ("1", True)])
+def test_only_a_requeued_job_keeps_its_notes(count, is_kept, tmp_path):
+    (tmp_path / "job.closed").touch()
+    variables = {"PATH": os.environ["PATH"], "notes": "job", "SLURM_RESTART_COUNT": count}
+    subprocess.run(["bash", "-c", CLEAR_NOTES], cwd=tmp_path, env=variables, check=True)
+    assert (tmp_path / "job.closed").exists() == is_kept

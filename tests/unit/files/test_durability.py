@@ -93,9 +93,9 @@ def test_splits_and_their_replacement(keys, cuts, words):
 
 
 def test_a_replacement_that_a_reader_completes(cuts):
-    new = folders.name_unfinished(DATA)
+    new = folders.create_partial_folder(DATA)
     for folder in (new, new.with_suffix(".old")):
-        folder.mkdir()
+        folder.mkdir(exist_ok=True)
         write_file(folder / "file", folder.suffix.encode())
     assert folders.complete_replacement(DATA)
     cuts.assert_durable(DATA)

@@ -108,6 +108,31 @@ def test_each_instruction_level(rng):
     assert undefined <= {"exp", "memcpy", "memset", "__stack_chk_fail", "_GLOBAL_OFFSET_TABLE_"}
 
 
+def test_a_failed_export_changes_no_file():
+    save([nn.Dense(1)])
+    command("export model.h5 net.c")
+    before = {path: path.read_text() for path in Path().glob("net*")}
+    save([nn.Dense(2)])
+    Path("net_mod.f90.partial").mkdir()
+    assert main(["export", "model.h5", "net.c", "--overwrite"])
+    assert {path: path.read_text() for path in Path().glob("net*") if path.is_file()} == before
+
+
+@pytest.mark.slow
+def test_a_call_leaves_the_avx_registers_clean():
+    if not {"avx2", "xgetbv1"} <= set(Path("/proc/cpuinfo").read_text().split()):
+        pytest.skip("needs an x86-64 processor")
+    save([nn.Dense(32, relu=True), nn.Dense(1)])
+    command("export model.h5 net.c")
+    Path("main.c").write_text(
+        '#include "net.h"\n#include <stdio.h>\nint main(void) { double x[3] = {1}, y[1]; '
+        "unsigned low, high; net_predict(1, x, y); "
+        '__asm__ volatile("xgetbv" : "=a"(low), "=d"(high) : "c"(1)); printf("%u", low & 0x44); }\n'
+    )
+    build("cc -O1 main.c net.c -o main -lm")
+    assert build("./main") == "0"
+
+
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
 @pytest.mark.ci
 def test_the_widest_instructions_are_chosen():

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from mpidl.errors import ConfigError
-from mpidl.files import writing
+from mpidl.files import partial_path, prepare_partial, publish, sync, writing
+from mpidl.files.permissions import keep_permissions
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
 from mpidl.inference.chain.steps import MAX_PARAMETERS, NotAChainError, list_steps, with_both_logits
 from mpidl.inference.custom.refusal import custom_step_error
@@ -18,7 +21,8 @@ from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.modeling.units import UnitConverter
 from mpidl.nn.frozen import TORCH
-from mpidl.storage import choose_protection, write_output
+from mpidl.storage import choose_protection
+from mpidl.storage.contents import write_stream
 
 
 class CSource(Exporter):
@@ -55,14 +59,33 @@ class CSource(Exporter):
         known = read_training_range(predictor)
         sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest, known)
         compiler = verify_source(sources.c, prefix, dtype, predictor, self.samples)
-        protection = choose_protection()
-        for path, text in zip([self.path, *self.companions], sources, strict=True):
-            with writing(path):
-                write_output(path, text.encode(), protection)
+        _write_together([self.path, *self.companions], sources)
         logger.notice(f"the training range {known.note}")
         names = " and ".join(path.name for path in self.companions)
         status = f"verified with {compiler}" if compiler else "not verified"
         return f"{prefix}_predict and {prefix}_jacobian, declared in {names}, {status}"
+
+
+def _write_together(paths: Sequence[Path], texts: Iterable[str]) -> None:
+    """Replace the files so that no failure leaves files of two models, which would still link."""
+    protection = choose_protection()
+    try:
+        for path, text in zip(paths, texts, strict=True):
+            with writing(path):
+                partial = prepare_partial(path)
+                write_stream(partial, [text.encode()], protection.create_key())
+                sync(partial)
+                keep_permissions(path, partial)
+        with writing(paths[0]):
+            for path in paths[1:]:
+                path.unlink(missing_ok=True)
+            sync(paths[0].parent)
+            for path in paths:
+                publish(partial_path(path), path)
+    finally:
+        for path in paths:
+            with suppress(OSError):
+                partial_path(path).unlink()
 
 
 def _describe(predictor: Predictor) -> DenseChain:
