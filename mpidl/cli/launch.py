@@ -127,10 +127,11 @@ class RestartOptions(OptionGroup, frozen=True):
 
 
 class ExistingCheckpoints(OptionGroup, frozen=True):
-    """What a new run does with files that already match --checkpoints.
+    """What a job does with the checkpoints of another command, or of an unknown one.
 
     Attributes:
-        resume: Continue from the newest file of --checkpoints, even if mpidl has no record of it.
+        resume: Continue from the existing checkpoints, even if the arguments or the code have
+            changed, or if mpidl has no record of them.
         overwrite: Start without --restart-args, although files of --checkpoints exist.
     """
 
@@ -140,11 +141,11 @@ class ExistingCheckpoints(OptionGroup, frozen=True):
     overwrite: bool = False
 
     def require_patterns(self, patterns: Sequence[str]) -> None:
-        """Raise ConfigError if an option is given without the files that it applies to."""
-        if (self.resume or self.overwrite) and not patterns:
+        """Raise ConfigError if --overwrite is given without the files that it applies to."""
+        if self.overwrite and not patterns:
             raise ConfigError(
                 "this option applies only to the files of --checkpoints",
-                option="--resume" if self.resume else "--overwrite",
+                option="--overwrite",
                 remedy="add --checkpoints PATTERN, or remove it. State and the callbacks always "
                 "resume; give them another folder to start over",
                 agreed=True,

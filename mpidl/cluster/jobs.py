@@ -17,6 +17,7 @@ from mpidl.cluster.schedulers.base import TRY_LATER, JobState, NoAnswerError, Sc
 from mpidl.cluster.submit import submit_script
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault import flight
+from mpidl.launch.masking import hide_secrets
 from mpidl.launch.supervisor.notes import JobNotes
 
 TAIL = 1 << 16  # bytes at the end of a log or of metrics
@@ -164,7 +165,7 @@ def _list_twins(submission: Submission) -> list[Submission]:
     """Return the submissions with the same file, arguments and folders."""
 
     def key(other: Submission) -> tuple[object, ...]:
-        return other.folder, other.config, other.arguments, other.tasks, other.outputs
+        return other.folder, other.config, hide_secrets(other.arguments), other.tasks, other.outputs
 
     return [other for other in load_records() if key(other) == key(submission)]
 

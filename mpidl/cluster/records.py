@@ -34,7 +34,7 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         tasks: Number of array tasks; 0 if the job is not an array.
         folder: Working directory at submission, against which relative paths are resolved.
         submitted: Submission time in seconds since 1970.
-        arguments: Arguments of the Python script.
+        arguments: Arguments of the Python script, with hashes in place of secrets.
         state: The path prefix of the files that the job writes, in its run directory. If it is
             empty, they are beside `script`.
         mpidl: The format version, and the release that wrote the record.

@@ -46,6 +46,7 @@ from mpidl.fault.injection import parse
 from mpidl.files import read_toml
 from mpidl.files.paths import expand_settings
 from mpidl.launch.identity import note_submitted_code
+from mpidl.launch.masking import hide_secrets
 from mpidl.launch.settings import RUNS
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
@@ -198,7 +199,7 @@ def new_submission(
         str(Path.cwd()),
         str(script),
         time.time(),
-        tuple(wish.arguments),
+        hide_secrets(wish.arguments),
         str(Path(run, STATE, script.name).absolute()),
     )
 

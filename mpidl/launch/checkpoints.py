@@ -79,7 +79,8 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
         rejected: The paths of checkpoints from which restarts have failed.
         furthest: The checkpoint that was last counted as progress.
         lock: See `RunRecord`, also for `folders`.
-        borrowed_from: Until the run trains, the other command whose checkpoint it has been given.
+        borrowed_from: The command that has written the checkpoints, if that is not `command`.
+        may_replace: Whether the job may save to a folder of another command's run.
     """
 
     patterns: tuple[str, ...] = ()
@@ -97,6 +98,7 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
     folders: tuple[str, ...] = ()
     borrowed_from: RunCommand | None = None
     has_loop_steps: bool = False
+    may_replace: bool = True
 
     @property
     def progress(self) -> str:
@@ -125,34 +127,59 @@ class CheckpointTracker:
         Raises:
             ConfigError: The existing checkpoints belong to another run.
         """
-        self.catch_up()
+        if self._is_superseded(command):
+            self.latest = LatestCheckpoint()
+        else:
+            self.catch_up()
         before = self.latest.borrowed_from or self.latest.command
+        is_restart = identity.is_restart(before, command)
+        if settings.notes and before.words and before.start is None:  # a record without `start`
+            is_restart = is_restart or not settings.is_run_named
         if make_absolute(settings.checkpoints) != self.latest.patterns:
-            earlier = runs.find_earlier_run(settings)
+            earlier = runs.find_earlier_run(settings, command)
             if earlier.checkpoints:
                 before = earlier.command
                 newest = earlier.checkpoints[-1]
-                identity.require_same_task(before, command, Path(newest.path))
+                runs.require_same_run(settings, before, command, newest.path)
                 # Without a path, this checkpoint does not count as progress of the new job.
                 self._store(history=earlier.checkpoints, furthest=replace(newest, path=""))
             self.watch(settings.checkpoints)
         elif runs.has_own_choice(settings, before.words or command.words) or (
-            settings.overwrite and self.latest.borrowed_from
+            settings.overwrite and identity.list_changes(before, command) and not is_restart
         ):
             before = command
             self._store(history=(), furthest=SavedFile(""))
+        elif (
+            settings.checkpoints and not is_restart and (path := self._choose(can_skip=False).path)
+        ):
+            runs.require_same_run(settings, before, command, path)
         identity.report_changes(before, command)
         chosen = self._choose(can_skip=PLACEHOLDER in settings.restart_args)
-        self._store(command=command, path=chosen.path, step=chosen.step, borrowed_from=None)
+        is_decided = settings.resume or settings.overwrite or runs.has_own_choice(settings, ())
+        self._store(
+            command=command,
+            path=chosen.path,
+            step=chosen.step,
+            borrowed_from=None,
+            may_replace=is_decided,
+        )
         if (shared := self._find_shared()) is not None:
-            is_other = before.words and not identity.is_same_command(before, command)
-            is_borrowed = is_other and chosen.path and settings.restart_args and not settings.resume
             self._store(
                 record=str(shared.choose_record(self._path.parent)),
                 lock=str(runs.lock_folder(settings, self._path.parent)),
-                borrowed_from=before if is_borrowed else None,
             )
             self._publish()
+        elif chosen.path and identity.is_same_command(before, command):
+            self._publish()  # a restart must recognize this job, even if it never saves
+
+    def _is_superseded(self, command: RunCommand) -> bool:
+        """Return whether another command has since saved to this run's fixed folder."""
+        latest = self.latest
+        if latest.lock or not latest.record or identity.is_restart(latest.command, command):
+            return False
+        owner = identity.read_run_record(Path(latest.record)).command
+        is_other_job = owner.start is not None and owner != latest.command
+        return is_other_job and not identity.is_same_command(owner, latest.command)
 
     def _choose(self, *, can_skip: bool) -> SavedFile:
         """Return the best usable checkpoint, else the best that exists, else an empty one."""
@@ -203,13 +230,15 @@ class CheckpointTracker:
         """Make the folder of a checkpoint that is about to be written this run's.
 
         Raises:
-            ConfigError: A running job has written checkpoints to it.
+            ConfigError: A running job or another experiment has written checkpoints to it.
         """
         with self._lock:
             latest = self.latest
             if not latest.lock or (shared := self._find_shared()) is None:
                 return
             if (folder := shared.folder_of(checkpoint)) and folder not in latest.folders:
+                if not latest.may_replace:
+                    shared.require_own_folder(folder, Path(latest.record), latest.command)
                 # Of two jobs that claim it at once, at least one then finds the other's claim.
                 self._store(folders=(*latest.folders, folder))
                 self._publish()
@@ -281,7 +310,7 @@ class CheckpointTracker:
         with self._lock:
             if self.latest.path in self._files.rewrites and not self.latest.has_steps:
                 self._store(path="", history=(), furthest=SavedFile(""))  # a file of the start-up
-            self._store(has_steps=True, borrowed_from=None)
+            self._store(has_steps=True)
 
     def begin_loop_steps(self) -> None:
         """Note a job's first step with one of mpidl's optimizers."""
@@ -325,8 +354,6 @@ class CheckpointTracker:
             history=history[-identity.KEPT :],
             rejected=tuple(path for path in latest.rejected if path not in steps),
             furthest=replace(newest, number=number) if is_further else latest.furthest,
-            # Without an optimizer, a save is the only sign of training.
-            borrowed_from=latest.borrowed_from if latest.step else None,
         )
         self._publish()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import shlex
 import sys
 import time
@@ -16,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from mpidl.comm import launcher
+from mpidl.environment import job_id, restart_count
 from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.files import write_atomically
 from mpidl.files.decoding import decode_json
@@ -23,6 +23,8 @@ from mpidl.files.outages import (
     ignoring_all_but_outages,
     try_twice,
 )
+from mpidl.launch.masking import hide_secrets
+from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
@@ -34,20 +36,41 @@ SEVERAL = ".d"  # replaces the suffix, for a folder with the records of several 
 KEPT = 100  # entries of the checkpoint history
 _BACKDATED = 2  # seconds, for file systems with coarse times
 _command: RunCommand | None = None  # of this process
+_launch: ScriptLaunch | None = None  # if `mpidl launch` has started this process
+
+
+class JobStart(msgspec.Struct, frozen=True):
+    """Identifies one start of a job, so that a restart can be told from a new command.
+
+    Attributes:
+        supervisor: A name that all attempts of a submitted job, or of one launcher, share.
+        job: The scheduler's id of the job.
+        allocation: A text that changes when the scheduler starts that job again; "" if unknown.
+    """
+
+    supervisor: str = ""
+    job: str = ""
+    allocation: str = ""
 
 
 class RunCommand(msgspec.Struct, frozen=True):
     """What a job runs.
 
     Attributes:
-        words: The script or module, and its arguments without those for restarts.
+        words: The script or module, and its arguments without those for restarts. Secrets are
+            replaced by hashes.
         task: The index in a job array, or "".
         code: The checksum of the script, and of each of the user's files that it imports.
+        start: The job that runs it, if that is recorded.
     """
 
     words: tuple[str, ...] = ()
     task: str = ""
     code: dict[str, str] = {}
+    start: JobStart | None = None
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "words", hide_secrets(self.words))
 
 
 class SavedFile(msgspec.Struct, frozen=True):
@@ -156,11 +179,40 @@ def _hash_code(code: Sequence[str]) -> dict[str, str]:
     return checksums
 
 
-def identify_process(words: Sequence[str], code: Sequence[str]) -> RunCommand:
+def identify_process(
+    words: Sequence[str], code: Sequence[str], launch: ScriptLaunch | None = None
+) -> RunCommand:
     """Set and return the command of this process, given the paths of its code."""
-    global _command
-    _command = RunCommand(tuple(map(as_unicode, words)), launcher.array_task(), _hash_code(code))
+    global _command, _launch
+    supervisor = JobNotes.of_this_job().prefix
+    if launch is not None:
+        supervisor = launch.notes or launch.job_name.partition("-")[0]
+    start = JobStart(supervisor and hash_name(supervisor), job_id(), _identify_allocation())
+    task = launcher.array_task()
+    _command = RunCommand(tuple(map(as_unicode, words)), task, _hash_code(code), start)
+    _launch = launch
     return _command
+
+
+def _identify_allocation() -> str:
+    if "SLURM_JOB_ID" in os.environ:
+        return str(restart_count())
+    # PBS and LSF count no restarts, but they write the list of hosts for each start.
+    for name in filter(None, map(os.environ.get, ("PBS_NODEFILE", "LSB_DJOB_HOSTFILE"))):
+        with suppress(OSError):
+            return str(Path(name).stat().st_mtime_ns)
+    return ""
+
+
+def is_restart(before: RunCommand, now: RunCommand) -> bool:
+    """Return whether a job starts again. A later command within one allocation is no restart."""
+    earlier, later = before.start, now.start
+    if earlier is None or later is None:  # a record without `start`
+        return bool(before.words) and restart_count() > 0
+    if later.supervisor and later.supervisor == earlier.supervisor:
+        return True
+    is_same_job = bool(later.job) and (later.job, now.task) == (earlier.job, before.task)
+    return is_same_job and (later.allocation != earlier.allocation or not later.allocation)
 
 
 def note_submitted_code(notes: JobNotes, code: Sequence[str]) -> None:
@@ -189,47 +241,43 @@ def _current_command() -> RunCommand:
     return identify_process(sys.argv, find_script_code(script, is_module=False))
 
 
+def list_changes(before: RunCommand, now: RunCommand) -> list[str]:
+    """Describe how the arguments and the code differ between two commands."""
+    changes = []
+    if before.words and now.words:
+        if not is_same_command(before, now):
+            earlier, later = shlex.join(before.words), shlex.join(now.words)
+            changes.append(f"the command was '{earlier}', and is '{later}'")
+        if edited := _list_edits(before.code, now.code):
+            changes.append(f"edited code in {edited}")
+    return changes
+
+
 def report_changes(before: RunCommand, now: RunCommand) -> None:
-    """Warn if a run continues with another command, in another array task, or with edited code."""
-    if not (before.words and now.words):
-        return
-    if not is_same_command(before, now):
-        _warn_of(f"the command was '{shlex.join(before.words)}', and is '{shlex.join(now.words)}'")
-    if before.task and now.task and before.task != now.task:
-        _warn_of(f"it was task {before.task} of a job array, and is task {now.task}")
-    if edited := _list_edits(before.code, now.code):
-        _warn_of(f"edited code in {edited}")
+    """Warn if a run continues with another command, or with edited code."""
+    for change in list_changes(before, now):
+        _warn_of(change)
+
+
+def require_same_experiment(
+    before: RunCommand, now: RunCommand, place: Path, start_over: str
+) -> None:
+    """Raise ConfigError if other arguments or code would continue a run, except in a restart.
+
+    Args:
+        start_over: The remedy for a new experiment.
+    """
+    if (changes := list_changes(before, now)) and not is_restart(before, now):
+        raise ConfigError(
+            f"may belong to another experiment: {'; '.join(changes)}",
+            file=place,
+            remedy=f"give mpidl --resume to continue that run. To start over, {start_over}",
+        )
 
 
 def is_same_command(first: RunCommand, second: RunCommand) -> bool:
     """Return whether two jobs run a script of the same name with the same arguments."""
     return _normalize(first) == _normalize(second)
-
-
-def adds_arguments(before: RunCommand, now: RunCommand) -> bool:
-    """Return whether a script has got new arguments, and none of its earlier values has changed."""
-    earlier, later = (_list_values(_normalize(command)) for command in (before, now))
-    shared = earlier.keys() & later.keys()
-    return len(later) > len(shared) and all(earlier[key] == later[key] for key in shared)
-
-
-def _list_values(words: Sequence[str]) -> dict[tuple[str, int], str]:
-    """Return each word of a command by the option that it follows, and its position after that.
-
-    Both `--lr 1` and `--lr=1` give {("--lr", 0): "", ("--lr", 1): "1"}. Hydra's `lr=1` counts too.
-    """
-    values = {}
-    option, position = "", 0
-    for word in words:
-        name, separator, value = word.partition("=")
-        if separator or re.match(r"--?[^\W\d]", word):
-            option, position = name, 0
-            values[option, position] = ""
-            if not separator:
-                continue
-        position += 1
-        values[option, position] = value if separator else word
-    return values
 
 
 def _normalize(command: RunCommand) -> list[str]:
@@ -242,18 +290,19 @@ def _warn_of(change: str) -> None:
 
 
 def require_same_task(before: RunCommand, now: RunCommand, place: Path) -> None:
-    """Raise ConfigError if a task of a sweep would train on the checkpoints of another task.
-
-    In a user's own job array, tasks with equal arguments may be meant to continue each other.
-    """
-    is_sweep = not is_same_command(before, now) or bool(JobNotes.of_this_job().prefix)
-    if is_sweep and before.task and now.task and before.task != now.task:
+    """Raise ConfigError if a task of a job array would train on the checkpoints of another task."""
+    if before.task and now.task and before.task != now.task:
+        remedy = (
+            "give each task its own folder: mpidl submit replaces %a in the script's arguments by "
+            "the task's index"
+        )
+        if not JobNotes.of_this_job().prefix:
+            remedy += f". If the tasks continue each other, export MPIDL_TASK={before.task} in all"
         raise ConfigError(
             f"task {now.task} of this job array cannot use the checkpoints of task {before.task} "
             f"({shlex.join(before.words)})",
             file=place,
-            remedy="give each task its own folder: mpidl submit replaces %a in the script's "
-            "arguments by the task's index",
+            remedy=remedy,
         )
 
 
@@ -261,13 +310,17 @@ def check_identity(folder: Path, *, will_train: bool) -> None:
     """Compare this process with the record of a checkpoint folder. Call it on one rank.
 
     Raises:
-        ConfigError: The process will train, and the folder belongs to another task of a sweep.
+        ConfigError: The process will train, and the folder belongs to another task of a job array,
+            or under `mpidl launch` to a command with other arguments.
     """
     before = read_run_record(folder / NAME).command
+    now = _current_command()
     if will_train:
-        require_same_task(before, _current_command(), folder)
+        require_same_task(before, now, folder)
+        if _launch is not None and not (_launch.resume or is_same_command(before, now)):
+            require_same_experiment(before, now, folder, "delete this folder or choose another")
         JobNotes.of_this_job().write("resumes", str(folder.absolute()))
-    report_changes(before, _current_command())
+    report_changes(before, now)
 
 
 def record_checkpoint(path: Path, step: int) -> None:

@@ -41,6 +41,7 @@ from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.copies import EqualCopiesWatch
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import MARKERS, wait_for_saves
+from mpidl.launch.masking import hide_secrets
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import LoopSteps, StepCounter, count_callers, host_learning_rate, phase_of
 from mpidl.log import logger
@@ -570,7 +571,7 @@ def observe(
     """
     if _current is not None:
         return _current.run
-    script = {"name": sys.argv[0], "arguments": sys.argv[1:]}
+    script = {"name": sys.argv[0], "arguments": hide_secrets(sys.argv[1:])}
     job, step = ("", 0) if rank else begin_job(Path(folder).absolute(), script)
     job, step = json.loads(share(json.dumps([str(job), step])))
     nodes = 1 if os.environ.get("LOCAL_WORLD_SIZE") == str(size) else size  # an upper bound

@@ -30,6 +30,7 @@ from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.files.runs import lock_checkpoints
 from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
+from mpidl.launch.masking import hide_secrets
 from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.launch.settings import RUNS, ScriptLaunch
@@ -168,16 +169,18 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     lock_checkpoints(settings, run)
     checkpoints = CheckpointTracker(run)
     code = find_script_code(settings.script, is_module=settings.is_module)
-    command = identify_process((settings.script, *settings.arguments), code)
+    command = identify_process((settings.script, *settings.arguments), code, settings)
     checkpoints.prepare_job(settings, command)
     if not restarts:
         report_queued_edits(JobNotes(settings.notes), command)
     latest = checkpoints.latest.path
     is_resumable = latest or (restarts and not settings.checkpoints)
     more = fill_arguments(settings.restart_args, latest) if is_resumable else []
-    script = {"name": settings.script, "arguments": [*settings.arguments, *more]}
+    script = {"name": settings.script, "arguments": hide_secrets([*settings.arguments, *more])}
     job, step = begin_job(run, script)
-    resumed = f"; restart {restarts}" * bool(restarts) + f" with {shlex.join(more)}" * bool(more)
+    resumed = f"; restart {restarts}" * bool(
+        restarts
+    ) + f" with {shlex.join(hide_secrets(more))}" * bool(more)
     logger.notice(f"run directory {os.path.relpath(run)}{resumed}")
     address = settings.master_addr
     port = settings.master_port

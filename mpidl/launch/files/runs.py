@@ -34,7 +34,8 @@ from mpidl.launch.files.patterns import (
     make_absolute,
     normal_path,
 )
-from mpidl.launch.identity import RunRecord, SavedFile, hash_name
+from mpidl.launch.identity import RunCommand, RunRecord, SavedFile, hash_name
+from mpidl.launch.masking import hide_secrets
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
 from mpidl.log import logger
 
@@ -85,6 +86,15 @@ class PatternRuns:
         if record.lock:
             return record.folders
         return {self.folder_of(saved.path) for saved in record.checkpoints[-1:]}
+
+    def require_own_folder(self, folder: str, own: Path, command: RunCommand) -> None:
+        """Raise ConfigError if a folder has the checkpoints of an ended run of another command."""
+        for path, record in self.read_records().items():
+            is_there = any(self.folder_of(saved.path) == folder for saved in record.checkpoints)
+            if path != own and is_there and not is_running(record):
+                identity.require_same_task(record.command, command, Path(folder))
+                remedy = "choose another output folder, or give mpidl --overwrite"
+                identity.require_same_experiment(record.command, command, Path(folder), remedy)
 
     def take_folder(self, folder: str, own: Path, lock: str) -> None:
         """Remove a folder from the records of other runs.
@@ -179,41 +189,61 @@ def _resume_values(restart_args: str, arguments: Sequence[str]) -> list[str]:
 
 def has_own_choice(settings: ScriptLaunch, earlier: Sequence[str]) -> bool:
     """Return whether the user's arguments resume from another file than an earlier command did."""
-    values = _resume_values(settings.restart_args, settings.arguments)
+    values = _resume_values(settings.restart_args, hide_secrets(settings.arguments))
     is_new = values != _resume_values(settings.restart_args, earlier)
     return bool(values) and is_new and not settings.resume
 
 
-def _choose_run(settings: ScriptLaunch, records: Sequence[RunRecord], files: Files) -> RunRecord:
+def require_same_run(
+    settings: ScriptLaunch, before: RunCommand, now: RunCommand, checkpoint: str
+) -> None:
+    """Raise ConfigError if a job would continue another experiment without being told to."""
+    if (
+        not settings.restart_args
+        and PatternRuns(make_absolute(settings.checkpoints)).has_run_folders
+    ):
+        return  # the script chooses a folder, which `require_own_folder` checks
+    identity.require_same_task(before, now, Path(checkpoint))
+    if settings.resume:
+        return
+    remedy = "give mpidl --overwrite"
+    if not settings.restart_args:  # the script itself decides what it loads
+        remedy = "move the checkpoints away"
+    identity.require_same_experiment(before, now, Path(checkpoint), remedy)
+
+
+def _choose_run(
+    settings: ScriptLaunch, command: RunCommand, records: Sequence[RunRecord], files: Files
+) -> RunRecord:
     """Return the run that a new run with a wildcard folder continues, or an empty record.
 
-    A run with the same command is preferred, then the run that shares the most arguments, and then
-    the run with the newest checkpoint.
+    A run with the same command is preferred, then one of the same job, then the run that shares the
+    most arguments, and then the run with the newest checkpoint.
     """
-    command = identity.RunCommand((settings.script, *settings.arguments))
     stamps = {normal_path(name): stamp for name, stamp in files.items()}
 
-    def similarity(record: RunRecord) -> tuple[bool, int, tuple[int, int]]:
+    def similarity(record: RunRecord) -> tuple[bool, bool, int, tuple[int, int]]:
         shared = set(pairwise(record.command.words)) & set(pairwise(command.words))
         newest = max(stamps.get(saved.path, (0, 0)) for saved in record.checkpoints)
-        return identity.is_same_command(record.command, command), len(shared), newest
+        is_same = identity.is_same_command(record.command, command)
+        return is_same, identity.is_restart(record.command, command), len(shared), newest
 
     best = max(records, key=similarity)
     if is_running(best):
         return RunRecord()
-    if settings.is_run_named and not identity.is_same_command(best.command, command):
+    if settings.is_run_named and not (settings.resume or similarity(best)[0]):
         logger.notice("the arguments have changed, so this run starts afresh (see --resume)")
         return RunRecord()
     return best
 
 
-def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
+def find_earlier_run(settings: ScriptLaunch, command: RunCommand) -> RunRecord:
     """Return the existing checkpoints that a new run of a script continues, and their command.
 
     The first rule that applies decides. An empty record means that mpidl passes no checkpoint.
 
-    1. With --overwrite, or if no file matches, the record is empty.
-    2. With --resume, all matching files count, whichever run has written them.
+    1. If no file matches, or with --overwrite unless the job restarts, the record is empty.
+    2. With --resume, all matching files count, unless they are in the folders of recorded runs.
     3. If the user's arguments select a checkpoint themselves, the record is empty.
     4. Otherwise the files of one recorded run count.
 
@@ -222,22 +252,28 @@ def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
     """
     patterns = make_absolute(settings.checkpoints)
     files = find_files(patterns)
-    if settings.overwrite or not files:
+    if not files:
         return RunRecord()
     runs = PatternRuns(patterns)
     oldest_first = sorted(files, key=lambda name: (files[name], name))
     folders = {name: runs.folder_of(name) for name in oldest_first}
     records = [_with_unlisted(record, folders) for record in runs.read_records().values()]
+    if settings.overwrite:
+        records = [record for record in records if _repeats(record, command)]
+        if not records:
+            return RunRecord()
     longest = max(records, key=lambda record: len(record.checkpoints))
     # If several records list a file, the entry of the longest record wins.
     recorded = {saved.path: saved for record in (*records, longest) for saved in record.checkpoints}
-    if settings.resume:
-        return RunRecord(longest.command, _build_history(oldest_first, recorded))
-
+    earlier = longest
     if runs.has_run_folders and recorded:
-        earlier = _choose_run(settings, [record for record in records if record.checkpoints], files)
-    else:
-        earlier = longest
+        earlier = _choose_run(settings, command, [r for r in records if r.checkpoints], files)
+    if settings.resume:
+        names = oldest_first
+        if runs.has_run_folders and earlier.checkpoints and normal_path(names[-1]) in recorded:
+            names = _list_files_of_run(earlier, runs, folders)
+        return RunRecord(earlier.command, _build_history(names, recorded))
+
     words = earlier.command.words
     if _names_checkpoint(settings, words, files) or has_own_choice(settings, words):
         return RunRecord()
@@ -252,9 +288,16 @@ def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
     return RunRecord(earlier.command, _build_history(names, recorded))
 
 
+def _repeats(record: RunRecord, command: RunCommand) -> bool:
+    """Return whether a record has checkpoints of an earlier start of this job and command."""
+    before = record.command
+    is_same = before.start is not None and identity.is_same_command(before, command)
+    return bool(record.checkpoints) and is_same and identity.is_restart(before, command)
+
+
 def _names_checkpoint(settings: ScriptLaunch, earlier: Sequence[str], files: Files) -> bool:
     """Return whether the arguments differ from an earlier command, and name a matching file."""
-    if earlier[1:] == settings.arguments:
+    if earlier[1:] == hide_secrets(settings.arguments):
         return False
     given = {os.path.realpath(word.rpartition("=")[2]) for word in settings.arguments}
     return not given.isdisjoint(map(os.path.realpath, files))

@@ -174,12 +174,11 @@ def test_every_option_of_torchrun_is_accepted_or_replaced() -> None:
                 assert (command.script, command.passed) == ("train.py", (option,))
 
 
-@pytest.mark.parametrize("option", ["--resume", "--overwrite"])
 @pytest.mark.parametrize("command", ["launch", "submit"])
-def test_options_for_existing_checkpoints_need_a_pattern(command: str, option: str) -> None:
+def test_overwrite_needs_a_pattern(command: str) -> None:
     Path("train.py").touch()
-    with raises(ConfigError, option=option):
-        parse([command, option, "train.py"])[1].run()
+    with raises(ConfigError, option="--overwrite"):
+        parse([command, "--overwrite", "train.py"])[1].run()
 
 
 @pytest.mark.ci

@@ -20,7 +20,6 @@ from mpidl.launch.checkpoints import choose_newest
 from mpidl.launch.files.patterns import CheckpointPattern
 from mpidl.launch.files.record import RunFiles
 from mpidl.launch.files.saving import replace_safely
-from mpidl.launch.identity import RunCommand, adds_arguments
 from mpidl.observe.verification import read_verification
 from tests.jobs.helpers import LIMIT, environment, require, wait_until
 
@@ -62,38 +61,17 @@ def launch(capfd):
     return run
 
 
-@pytest.mark.parametrize(
-    ("before", "now", "expected"),
-    [
-        ("a.py", "a.py --test", True),
-        ("a.py --seed 1 --lr -2", "a.py --test --lr=-2 --seed 1", True),
-        ("a.py --epochs 5", "a.py --test", True),
-        ("a.py lr=1", "a.py lr=1 mode=test", True),
-        ("a.py data", "a.py data test", True),
-        ("a.py --seed 1", "a.py --seed 2 --n 1", False),
-        ("a.py --seed 1", "a.py --seed 1 --seed 2", False),
-        ("a.py --lr -1", "a.py --lr -2 --test", False),
-        ("a.py lr=1", "a.py lr=2 mode=test", False),
-        ("a.py --seed 1", "a.py", False),
-        ("a.py small", "a.py large --test", False),
-        ("a.py", "b.py --test", False),
-    ],
-)
-def test_added_arguments_differ_from_changed_ones(before, now, expected):
-    commands = (RunCommand(tuple(line.split())) for line in (before, now))
-    assert adds_arguments(*commands) == expected
-
-
 @pytest.mark.slow
 def test_each_experiment_continues_its_own_checkpoints(launch):
     assert launch("train.py --seed a") == "aa"
-    assert launch("train.py --seed a --epochs 1") == "aa"  # with a warning
+    assert "--resume" in launch("train.py --seed a --epochs 1", 1)
     for options in "", "--max-restarts 2":
         assert launch(f"{options} train.py --seed b", 1).count("--overwrite") == 1
+    assert "--overwrite" in launch("--run-dir x train.py --seed x --out logs/version_0", 1)
     assert launch("--run-dir b train.py --seed b") == "bb"
     assert launch("train.py --seed a") == "aa"
     assert launch("--overwrite train.py --seed c") == "cc"
-    assert launch("train.py --seed b --epochs 3") == "bbb"
+    assert launch("--resume train.py --seed b --epochs 3") == "bbb"
     assert launch("--resume train.py --seed d") == "bbb"
     Path("mine").write_text("m")
     assert launch("train.py --resume mine") == "ma"

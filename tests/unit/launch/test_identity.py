@@ -23,14 +23,15 @@ def _in_folder(tmp_path, monkeypatch):
     (tmp_path / "a [b]").mkdir()
     monkeypatch.chdir(tmp_path / "a [b]")
     monkeypatch.setattr(identity, "_command", None)
+    monkeypatch.setattr(identity, "_launch", None)
     identity._warn_of.cache_clear()
     Path("train.py").write_text("import objective")
     Path("objective.py").write_text("WEIGHT = 1")
 
 
-def identify(*arguments):
+def identify(*arguments, launch=None):
     code = identity.find_script_code("train.py", is_module=False)
-    return identity.identify_process(("train.py", *arguments), code)
+    return identity.identify_process(("train.py", *arguments), code, launch)
 
 
 def begin(*arguments, **options):
@@ -38,7 +39,7 @@ def begin(*arguments, **options):
     restart = {"checkpoints": ("out/*",), "restart_args": "{checkpoint}"}
     settings = ScriptLaunch("train.py", arguments, **restart, **options)
     tracker = CheckpointTracker(settings.create_run_dir())
-    tracker.prepare_job(settings, identify(*arguments))
+    tracker.prepare_job(settings, identify(*arguments, launch=settings))
     return tracker
 
 
@@ -63,12 +64,89 @@ def test_a_new_run_continues_the_checkpoints_of_its_command(capsys, monkeypatch)
     assert not capsys.readouterr().err and len(list(Path("out").iterdir())) == 2
     Path("objective.py").write_text("WEIGHT = 2")
     save(None, 30)  # without mpidl
-    assert source(begin("--lr=2")) == "30"
+    with raises(ConfigError, match="objective.py"):
+        begin("--lr=1")
+    assert source(begin("--lr=2", resume=True)) == "30"
     warnings = capsys.readouterr().err
     assert all(term in warnings for term in ("--lr=1", "--lr=2", "objective.py"))
     assert source(begin("--lr=1", overwrite=True)) == ""
     shutil.rmtree("out")
     assert source(begin("--lr=3")) == "" and not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("run_dir", ["", "run"])
+def test_other_arguments_need_a_decision(run_dir):
+    save(begin("--data=A", run_dir=run_dir), 10)
+    for _ in range(2):
+        with raises(ConfigError, match="--data=A.*--data=B"):
+            begin("--data=B", run_dir=run_dir)
+    other = begin("--data=B", run_dir=run_dir, overwrite=True)
+    assert source(other) == ""
+    save(other, 10)
+    assert source(begin("--data=C", run_dir=run_dir, resume=True)) == "10"
+
+
+def test_a_run_directory_does_not_adopt_the_checkpoint_of_a_later_experiment():
+    save(begin("--data=A", run_dir="a"), 10)
+    save(begin("--data=B", run_dir="b", overwrite=True), 10)
+    with raises(ConfigError, match="--data=B"):
+        begin("--data=A", run_dir="a")
+
+
+@pytest.mark.parametrize("run_dir", ["", "run"])
+def test_only_a_restart_of_the_same_job_continues_with_changes(run_dir, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    save(begin("--end=1", run_dir=run_dir), 10)
+    for job, restarts in ("7", "0"), ("8", "1"):  # a later command of the job, and another job
+        monkeypatch.setenv("SLURM_JOB_ID", job)
+        monkeypatch.setenv("SLURM_RESTART_COUNT", restarts)
+        with raises(ConfigError, match="another experiment"):
+            begin("--end=2", run_dir=run_dir)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    Path("objective.py").write_text("WEIGHT = 2")
+    assert source(begin("--end=1", run_dir=run_dir, overwrite=True)) == "10"
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
+    assert source(begin("--end=2", run_dir=run_dir)) == "10"
+
+
+@pytest.mark.parametrize("names", [("notes", "job", "job"), ("job_name", "ab-0", "ab-1")])
+def test_a_further_attempt_continues_with_edited_code(names):
+    option, first, second = names
+    save(begin(run_dir="run", **{option: first}), 10)
+    Path("objective.py").write_text("WEIGHT = 2")
+    assert source(begin(run_dir="run", **{option: second})) == "10"
+
+
+def test_a_launched_loop_continues_other_arguments_only_with_resume():
+    identify("--data=A")
+    save(None, 1)
+    identity.record_checkpoint(Path("out/1"), 1)
+    identify("--data=B", launch=ScriptLaunch("train.py"))
+    with raises(ConfigError, match="--data=A"):
+        identity.check_identity(Path("out"), will_train=True)
+    identify("--data=B", launch=ScriptLaunch("train.py", resume=True))
+    identity.check_identity(Path("out"), will_train=True)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--api-key s3cr3t",
+        "--hf_token=s3cr3t",
+        "--set db.password=s3cr3t",
+        "--data https://me:s3cr3t@host/a",
+        "--data=https://host/a?v=1&access_token=s3cr3t",
+    ],
+)
+def test_records_hold_only_a_hash_of_a_secret(line):
+    plain = "--max-tokens", "5", "--tokenizer", "bpe", "--no-key", "--lr=1"
+    save(begin(*plain, *line.split()), 10)
+    assert not any(b"s3cr3t" in path.read_bytes() for path in Path().rglob("*") if path.is_file())
+    again = begin(*plain, *line.split())
+    assert source(again) == "10" and again.latest.command.words[1:7] == plain
+    with pytest.raises(ConfigError) as raised:
+        begin(*plain, *line.replace("s3cr3t", "s3cr3t2").split())
+    assert "s3cr3t" not in str(raised.value)
 
 
 def test_checkpoints_of_an_unknown_run_need_a_decision():
@@ -96,7 +174,7 @@ def test_a_checkpoint_that_is_written_again_is_no_progress():
     assert tracker.latest.progress != progress
 
 
-def test_tasks_of_a_sweep_do_not_share_a_folder(monkeypatch, capsys):
+def test_tasks_of_a_sweep_do_not_share_a_folder(monkeypatch):
     monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
     save(begin("--lr=1"), 1)
     identity.record_checkpoint(Path("out/1"), 1)
@@ -106,9 +184,12 @@ def test_tasks_of_a_sweep_do_not_share_a_folder(monkeypatch, capsys):
     with raises(ConfigError, match="task 0"):
         identity.check_identity(Path("out"), will_train=True)
     identity.check_identity(Path("out"), will_train=False)
-    identify("--lr=1")  # an array whose tasks continue each other
+    identify("--lr=1")  # the script may take its seed from the task's index
+    with raises(ConfigError, match="task 0"):
+        identity.check_identity(Path("out"), will_train=True)
+    monkeypatch.setenv("MPIDL_TASK", "0")
+    identify("--lr=1")
     identity.check_identity(Path("out"), will_train=True)
-    assert "task 0" in capsys.readouterr().err
 
 
 def test_an_edit_while_the_job_waits_is_reported(monkeypatch, capsys):
