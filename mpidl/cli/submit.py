@@ -227,13 +227,15 @@ def _load_profile(args: SubmitCommand) -> ClusterProfile:
 
 
 def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
-    """Raise the job's error about checkpoints of an unknown run now, before it waits in a queue."""
+    """Raise the job's error about checkpoints of another run now, before it waits in a queue."""
     from mpidl.cluster.program import words_of
-    from mpidl.launch.files.runs import find_earlier_run
+    from mpidl.launch.files.runs import find_earlier_run, require_same_run
+    from mpidl.launch.identity import RunCommand, find_script_code, hash_code
     from mpidl.launch.settings import ScriptLaunch
 
     if args.after or (args.run_dir and Path(args.run_dir).exists()):  # only the job can tell
         return
+    code = hash_code(find_script_code(options.config, is_module=args.module))
     for task, settings in enumerate(options.sweep or [{}]):
         index = str(task) if options.sweep else "%a"
         launch = ScriptLaunch(
@@ -245,7 +247,10 @@ def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
             overwrite=args.existing.overwrite,
             is_run_named=bool(args.run_dir),
         )
-        if checkpoints := find_earlier_run(launch).checkpoints:
+        command = RunCommand((launch.script, *launch.arguments), code=code)
+        earlier = find_earlier_run(launch, command)
+        if checkpoints := earlier.checkpoints:
+            require_same_run(launch, earlier.command, command, checkpoints[-1].path)
             logger.info(f"the job continues the run that has written {checkpoints[-1].path}")
 
 

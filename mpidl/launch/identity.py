@@ -171,7 +171,8 @@ def find_script_code(script: str, *, is_module: bool) -> tuple[str, ...]:
     return tuple(str(p.relative_to(here) if p.is_relative_to(here) else p) for p in paths)
 
 
-def _hash_code(code: Sequence[str]) -> dict[str, str]:
+def hash_code(code: Sequence[str]) -> dict[str, str]:
+    """Return the checksum of each file that can be read."""
     checksums = {}
     for path in code:
         with suppress(OSError):
@@ -189,7 +190,7 @@ def identify_process(
         supervisor = launch.notes or launch.job_name.partition("-")[0]
     start = JobStart(supervisor and hash_name(supervisor), job_id(), _identify_allocation())
     task = launcher.array_task()
-    _command = RunCommand(tuple(map(as_unicode, words)), task, _hash_code(code), start)
+    _command = RunCommand(tuple(map(as_unicode, words)), task, hash_code(code), start)
     _launch = launch
     return _command
 
@@ -217,7 +218,7 @@ def is_restart(before: RunCommand, now: RunCommand) -> bool:
 
 def note_submitted_code(notes: JobNotes, code: Sequence[str]) -> None:
     """Store the checksums of a script's code, for all tasks of the job that is submitted."""
-    notes.write("code", msgspec.json.encode(_hash_code(code)).decode())
+    notes.write("code", msgspec.json.encode(hash_code(code)).decode())
 
 
 def report_queued_edits(notes: JobNotes, now: RunCommand) -> None:

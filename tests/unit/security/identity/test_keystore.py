@@ -233,7 +233,7 @@ def test_an_error_in_writing_leaves_the_old_file(
     path = tmp_path / "key.pem"
     keystore.write_private(path, b"old")
 
-    def fail(*args: Any) -> None:
+    def fail(*args: Any, **options: Any) -> None:
         raise OSError("disk full")
 
     monkeypatch.setattr(keystore, "publish", fail)
