@@ -273,7 +273,7 @@ class Served:
         ports = ("--http-port", "0", "--grpc-port", "0", "--endpoint", str(folder / "endpoint"))
         with self.errors.open("w") as errors:
             self._process = subprocess.Popen(
-                ["mpirun", "-n", str(ranks), "mpidl", "serve", str(path), *ports],
+                ["mpirun", "-n", str(ranks), "mpidl", "serve", str(path), *ports, "--no-auth"],
                 stdout=subprocess.PIPE,
                 stderr=errors,
                 stdin=subprocess.DEVNULL,

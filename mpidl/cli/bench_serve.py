@@ -57,6 +57,7 @@ class LoadOptions(OptionGroup, frozen=True):
 
     Attributes:
         target: Address of the server as host:port, or the run folder that it serves.
+        token: File with the server's token (default: the file that its endpoint.json names).
         protocol: Protocol of the requests.
         model: Name of the model (default: the only one).
         clients: Closed-loop load: comma-separated numbers of concurrent clients.
@@ -70,6 +71,7 @@ class LoadOptions(OptionGroup, frozen=True):
     TITLE = "serve (no mpirun)"
 
     target: Annotated[str | None, Positional()] = None
+    token: Annotated[Path | None, Flag(metavar="FILE")] = None
     protocol: Literal["rest", "grpc"] = "rest"
     model: str = ""
     clients: Annotated[list[int] | None, Flag(read=_clients)] = None
@@ -85,7 +87,7 @@ def run(args: LoadOptions, seconds: float, plot: Path | None, *, quiet: bool) ->
     from mpidl.observe.plot import check_plot, plot_load
     from mpidl.serving.load.client import make_infer, read_address
 
-    address = read_address(_check(args, seconds), args.protocol)
+    address = read_address(_check(args, seconds), args.protocol, args.token)
     if plot:
         check_plot(plot)
     message = make_infer(args.protocol, address, args.model, args.batch, args.seed, args.timeout)

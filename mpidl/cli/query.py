@@ -56,7 +56,7 @@ class QueryCommand(Command, frozen=True):
         wait: Seconds to wait for the server to start or restart.
         address: REST address to use instead of the one in endpoint.json, such as an SSH tunnel.
         identity: Identity whose client certificate authenticates you to the server.
-        token: File with an access token for the server.
+        token: File with an access token (default: the file that endpoint.json names).
     """
 
     ACCESS = NOTHING

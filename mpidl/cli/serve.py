@@ -36,6 +36,9 @@ class ServeCommand(Command, frozen=True):
         grpc_port: gRPC port; 0 picks a free port.
         identity: Server identity that enables TLS; clients must then authenticate
             (docs/reference/serving.md).
+        token: File with the token that clients must send (default: a random token in
+            endpoint.token, beside the endpoint file).
+        no_auth: Require no token, so that every user of this machine can use and unload the models.
         endpoint: File to write for 'mpidl query' (default: endpoint.json beside the model).
         channel: Also accept requests as files in this folder (docs/reference/serving.md).
     """
@@ -47,6 +50,8 @@ class ServeCommand(Command, frozen=True):
     http_port: Annotated[int, Flag(read=PORT)] = 8000
     grpc_port: Annotated[int, Flag(read=PORT)] = 8001
     identity: Annotated[str, Flag(metavar="NAME")] = ""
+    token: Annotated[Path | None, Flag(metavar="FILE")] = None
+    no_auth: bool = False
     endpoint: Annotated[Path | None, Flag(metavar="FILE")] = None
     channel: Annotated[Path | None, Flag(metavar="FOLDER")] = None
     parallel: ModelRanks = ""
@@ -82,4 +87,6 @@ class ServeCommand(Command, frozen=True):
             self.channel,
             self.parallel,
             ModelOptions(**asdict(self.model)),
+            self.token,
+            self.no_auth,
         )

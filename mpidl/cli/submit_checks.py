@@ -173,7 +173,7 @@ def _check_server(options: JobOptions) -> JobWorkload:
     """Check the settings of each server of a job, and download its models if needed."""
     from mpidl.inference.source import locate_model
     from mpidl.serving.models.repository import find_versions, resolve_options
-    from mpidl.serving.run import is_loopback
+    from mpidl.serving.protocol.endpoint import is_loopback
 
     endpoints, kinds = set(), set()
     for command in _parse_tasks(options):

@@ -38,6 +38,7 @@ from mpidl.launch.supervisor.notes import JobNotes, note_outage
 from mpidl.launch.supervisor.request import SupervisedRank
 from mpidl.log import logger
 from mpidl.patches.imports import after_import
+from mpidl.patches.store import keep_store_local
 
 
 class JobPlan(msgspec.Struct, frozen=True):
@@ -106,6 +107,8 @@ def place_rank(settings: ScriptLaunch) -> tuple[int, JobPlan]:
         return rank, plan
     apply_encryption(plan.nodes, is_planned=plan.is_encrypted)
     _export(settings, rank, plan)
+    if not any(plan.nodes):
+        after_import("torch", partial(keep_store_local, size))
     if not settings.layout:
         _export_slurm(settings, rank, plan)
     if not settings.is_plain_job:  # another number of threads would change its results

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import Any, NoReturn
 
@@ -58,8 +59,10 @@ def find_name(path: str, purpose: str) -> Any:
     value, names = None, path.split(".")
     try:
         for count, name in enumerate(names, 1):
-            is_loaded = hasattr(value, name)
-            value = getattr(value, name) if is_loaded else import_module(".".join(names[:count]))
+            prefix = ".".join(names[:count])
+            is_module = count < len(names) and prefix in sys.modules  # a function may hide it
+            is_loaded = hasattr(value, name) and not is_module
+            value = getattr(value, name) if is_loaded else import_module(prefix)
     except ImportError:
         return MissingName(path, purpose)
     return value

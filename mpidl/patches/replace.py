@@ -6,6 +6,7 @@ docs/reference/process.md lists them for users.
 from __future__ import annotations
 
 import builtins
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -55,7 +56,7 @@ class AttributePatch:
         """Replace the attribute in a `with` block, or until this context manager is collected."""
         self.current()
         parent, _, name = self.path.rpartition(".")
-        owner, use = find_name(parent, self.purpose), object()
+        owner, use = sys.modules.get(parent) or find_name(parent, self.purpose), object()
         if not self._replacements:
             self._original = vars(owner).get(name, _INHERITED)
         self._replacements[use] = replacement
@@ -98,6 +99,9 @@ NUMPY_OPEN = AttributePatch("numpy.lib._datasource.open", _FILES)  # used by `lo
 INIT_PROCESS_GROUP = AttributePatch("torch.distributed.init_process_group", "keep the MPI ranks")
 SPLIT_GROUP = AttributePatch("torch.distributed.split_group", "explain that it is unsupported")
 SHRINK_GROUP = AttributePatch("torch.distributed.shrink_group", "explain that it is unsupported")
+CREATE_STORE = AttributePatch(
+    "torch.distributed.rendezvous._create_c10d_store", "keep the store of one node on loopback"
+)
 _ENCRYPT = "encrypt the messages of a script"
 MESH_INIT = AttributePatch("torch.distributed.device_mesh.init_process_group", _ENCRYPT)
 NEW_GROUP = AttributePatch("torch.distributed.distributed_c10d._new_group_with_tag", _ENCRYPT)

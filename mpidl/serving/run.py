@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import math
 import os
 import shlex
@@ -28,8 +27,9 @@ from mpidl.inference.source import ModelOptions
 from mpidl.launch.supervisor.notes import note_chunk, note_failure
 from mpidl.log import logger
 from mpidl.nn.torch.memory import keep_memory
-from mpidl.serving.access.rules import AccessControl, control_access
+from mpidl.serving.access.rules import AccessControl, OpenAccess
 from mpidl.serving.access.tls import refuse_old_tls
+from mpidl.serving.access.token import header_file, read_supplied_token, require_token
 from mpidl.serving.client.rest import Address
 from mpidl.serving.endpoints.channel import serve_files
 from mpidl.serving.endpoints.grpc import make_server
@@ -76,6 +76,8 @@ class Options(msgspec.Struct, frozen=True):
         parallel: The model-parallel layout (see `mpidl.inference.model_group`); "" loads whole
             models on each rank.
         model: The options for loading a single model.
+        token: A token file; if set, it overrides `token_file` in models.toml.
+        no_auth: Whether to serve every user of this machine, without a token.
     """
 
     path: Path
@@ -88,35 +90,34 @@ class Options(msgspec.Struct, frozen=True):
     channel: Path | None = None
     parallel: str = ""
     model: ModelOptions = ModelOptions()
+    token: Path | None = None
+    no_auth: bool = False
 
     def load(self) -> Settings:
         """Read the settings.
 
         Raises:
-            ConfigError: They are invalid, or would expose an unauthenticated server to the network.
+            ConfigError: They are invalid, or would expose an unencrypted server to the network.
         """
         settings = load_settings(self.path, self.model)
-        if self.identity:
-            security = msgspec.structs.replace(settings.security, identity=self.identity)
-            settings = msgspec.structs.replace(settings, security=security)
-        if not settings.security.identity and not is_loopback(self.host):
+        security = msgspec.structs.replace(
+            settings.security,
+            identity=self.identity or settings.security.identity,
+            token_file=str(self.token or settings.security.token_file),
+        )
+        if self.no_auth and (security.identity or security.token_file):
+            what = "cannot be combined with an identity or a token"
+            raise ConfigError(what, option="--no-auth", remedy="omit one of them")
+        if not security.identity and not endpoint.is_loopback(self.host):
             raise ConfigError(
                 f"{self.host!r} can be reached from other machines, and a server without an "
-                "identity neither encrypts nor authenticates: anybody on the network could "
-                "use, load and unload its models",
+                "identity does not encrypt: anybody on the network could read its token and "
+                "its requests",
                 option="--host",
                 remedy="use 127.0.0.1 and an SSH tunnel (ssh -L), or give the server an identity "
                 "(--identity, docs/reference/serving.md)",
             )
-        return settings
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach an address."""
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
+        return msgspec.structs.replace(settings, security=security)
 
 
 def serve(context: Context, options: Options, task: AuditedCommand) -> int:
@@ -222,14 +223,26 @@ async def _run(
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     dispatcher = Dispatcher(settings.server, transport)
     try:
-        control = control_access(settings.security, task.tell)
+        security, control = settings.security, AccessControl(OpenAccess())
+        if security.identity:
+            load_extra("cryptography", "serving with certificates")
+            from mpidl.serving.access.secured import open_secured
+
+            control = open_secured(security, task.tell)
+        elif security.token_file:
+            read_supplied_token(Path(security.token_file))  # fail before the models load
         repository = Repository(options.load, dispatcher, options.backend, task)
         repository.writes_files = options.channel is not None
         await repository.load_all()
+        place = options.endpoint or _choose_endpoint(repository, options.path)
+        if not (security.identity or options.no_auth):
+            control = require_token(place, security.token_file)
+            header = shlex.quote(f"@{header_file(place)}")
+            logger.notice(f"clients need the token in {control.token_file} (curl -H {header})")
         server = Server(repository, dispatcher, control.access)
         outage = asyncio.create_task(server.health.wait_for_outage())
         outage.add_done_callback(lambda _: stop.set())
-        await _listen(server, options, control, stop)
+        await _listen(server, options, control, place, stop)
         repository.tell_counts()
         if outage.done():
             raise outage.result()
@@ -239,9 +252,9 @@ async def _run(
 
 
 async def _listen(
-    server: Server, options: Options, control: AccessControl, stop: asyncio.Event
+    server: Server, options: Options, control: AccessControl, place: Path, stop: asyncio.Event
 ) -> None:
-    """Serve clients until `stop` is set, then drain the pending requests."""
+    """Serve clients until `stop` is set, then drain the requests. `place` is the endpoint file."""
     tls = control.tls
     http, listener = _http_server(server, options, tls.context if tls else None)
     try:
@@ -274,9 +287,7 @@ async def _listen(
     )
     if any(v.about.context or embeds_text(v) for v in server.repository.versions()):
         logger.notice(f"for OpenAI clients: {_client_variables(location)}")
-    with endpoint.announced(
-        location, _endpoint_place(server, options.path), options.endpoint
-    ) as announce:
+    with endpoint.announced(location, place) as announce:
         renewing = asyncio.create_task(_reload_tls(control, announce))
         async with serve_files(server, options.channel):
             await asyncio.wait((waiting, serving), return_when=asyncio.FIRST_COMPLETED)
@@ -291,26 +302,35 @@ async def _listen(
     await serving
 
 
-def _endpoint_place(server: Server, served: Path) -> Path:
-    """Return the path to which endpoint.json belongs; for a model without a run, the cwd.
+def _choose_endpoint(repository: Repository, served: Path) -> Path:
+    """Return the default path of endpoint.json: beside the model if possible, or else in the cwd.
 
     In the folder of a Hugging Face model, the file would count as one of the model's files.
     """
-    is_pretrained = any(Path(v.about.file).is_dir() for v in server.repository.versions())
-    return served if served.is_file() or (served.is_dir() and not is_pretrained) else Path.cwd()
+    is_pretrained = any(Path(v.about.file).is_dir() for v in repository.versions())
+    is_local = served.is_file() or (served.is_dir() and not is_pretrained)
+    for path in [endpoint.place_of(served)] * is_local + [Path.cwd() / endpoint.FILE]:
+        if os.access(path.parent, os.W_OK):
+            return path
+    raise ConfigError(
+        f"cannot write {endpoint.FILE} beside the model or in the working directory",
+        option="--endpoint",
+        remedy="name a file in a folder of your own: --endpoint ~/endpoint.json",
+    )
 
 
 def _client_variables(location: endpoint.Endpoint) -> str:
     """Return the shell command that points the `openai` package at this server."""
     host = location.host if location.address in endpoint.EVERYWHERE else location.address
     url = f"{Address(host, location.http_port).text}/v1"
+    key = f'"$(cat {shlex.quote(location.token_file or "YOUR_TOKEN_FILE")})"'
     if not location.fingerprint:
-        return f"export OPENAI_BASE_URL={shlex.quote(f'http://{url}')} OPENAI_API_KEY=unused"
+        key = key if location.token_file else "unused"
+        return f"export OPENAI_BASE_URL={shlex.quote(f'http://{url}')} OPENAI_API_KEY={key}"
     from mpidl.security.identity.keystore import site_folder
 
-    token = shlex.quote(location.token_file or "YOUR_TOKEN_FILE")
     return (
-        f'export OPENAI_BASE_URL={shlex.quote(f"https://{url}")} OPENAI_API_KEY="$(cat {token})" '
+        f"export OPENAI_BASE_URL={shlex.quote(f'https://{url}')} OPENAI_API_KEY={key} "
         f"SSL_CERT_FILE={shlex.quote(str(site_folder().absolute() / 'root.pem'))}"
     )
 

@@ -209,7 +209,7 @@ class SecuritySettings(Section, frozen=True):
 
     Attributes:
         identity: The server's identity, as a name in the key folder or as a path. Without it, the
-            server listens only on localhost and does not authenticate clients.
+            server listens only on localhost and requires a single token.
         clients: The accepted client credentials: "certificates", "tokens" or "either" (which means
             tokens over gRPC).
         requests_per_second: Rate limit per client. 0 disables it.
@@ -217,7 +217,8 @@ class SecuritySettings(Section, frozen=True):
         failures: Failed authentication attempts after which a client address is locked out, except
             for valid credentials. 0 disables the lockout.
         lock_seconds: Length in seconds of the lockout, and of the window in which failures count.
-        token_file: File with the token that `mpidl query` uses by default.
+        token_file: File with the token that `mpidl query` uses by default. A server without an
+            identity requires this token instead of a random one.
     """
 
     identity: str = ""

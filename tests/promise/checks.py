@@ -223,11 +223,12 @@ def inspect_launch(run):
 def request(port, route):
     """Return the keys of a JSON response, or else the status."""
     body = REQUESTS.get(route.rpartition("/")[2])
+    headers = {"Authorization": f"Bearer {Path('here.token').read_text().strip()}"}
     connection = HTTPConnection("127.0.0.1", port, timeout=LIMIT)
     if body is None:
-        connection.request("GET", route)
+        connection.request("GET", route, headers=headers)
     else:
-        connection.request("POST", route, json.dumps(body))
+        connection.request("POST", route, json.dumps(body), headers)
     with connection.getresponse() as response:
         content = response.read()
     connection.close()
@@ -425,7 +426,9 @@ def query_stored_endpoint(run):
             run(f"query live.json {options} --wait {LIMIT}")
             live = json.loads(Path("live.json").read_text())
             stored = json.loads(Path("endpoint.json").read_text())
-            stored |= {key: live[key] for key in ("host", "http_port", "grpc_port", "pid")}
+            stored |= {
+                key: live[key] for key in ("host", "http_port", "grpc_port", "pid", "token_file")
+            }
             for status, instance in enumerate([live["instance"], stored["instance"]]):
                 Path("endpoint.json").write_text(json.dumps(stored | {"instance": instance}))
                 run(f"query endpoint.json {options}", status=status)

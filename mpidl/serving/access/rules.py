@@ -1,8 +1,9 @@
 """The server's access control interface, with rate limiting and lockout.
 
-Without an identity in the settings, every client may do everything. Certificates, tokens and the
-policy are implemented in `mpidl.serving.access.secured`. The limiters take the current time in
-seconds as an argument, and bound their memory by forgetting the least recently seen clients.
+A server without an identity requires one token (`mpidl.serving.access.token`). Certificates, signed
+tokens and the policy are implemented in `mpidl.serving.access.secured`. The limiters take the
+current time in seconds as an argument, and bound their memory by forgetting the least recently seen
+clients.
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from mpidl.extras import load_extra
 from mpidl.serving.protocol.errors import Forbidden
-from mpidl.serving.settings import SecuritySettings
 
 if TYPE_CHECKING:
     from mpidl.security.identity.subject import Subject
     from mpidl.serving.access.secured import ServerTls
 
 MAX_ENTRIES = 1 << 14  # default capacity of `RecentEntries`
+SCHEME = "bearer "
+MAX_TOKEN = 16 << 10  # characters
 V = TypeVar("V")
 
 
@@ -143,14 +144,23 @@ class Peer:
     authorization: str | None = None
 
 
+def parse_bearer(header: str | None) -> str | None:
+    """Extract the bearer token from an Authorization header, or return None."""
+    if header is None or len(header) > MAX_TOKEN or not header.lower().startswith(SCHEME):
+        return None
+    return header[len(SCHEME) :].strip()
+
+
 class AccessRules(Protocol):
     """Authenticates and authorizes requests.
 
     Attributes:
         is_open: Whether every client may do everything.
+        has_identity: Whether the server proves its name with a TLS certificate.
     """
 
     is_open: bool
+    has_identity: bool
 
     def authenticate_peer(self, peer: Peer) -> Subject | None:
         """Authenticate a request and return its subject.
@@ -167,9 +177,10 @@ class AccessRules(Protocol):
 
 
 class OpenAccess:
-    """Allows every request; for a server that is reachable only from its own machine."""
+    """Allows every request; for `mpidl serve --no-auth`."""
 
     is_open = True
+    has_identity = False
 
     def authenticate_peer(self, peer: Peer) -> None:
         return
@@ -208,20 +219,3 @@ class AccessControl:
     access: AccessRules
     tls: ServerTls | None = None
     token_file: str = ""
-
-
-def control_access(settings: SecuritySettings, record: Record) -> AccessControl:
-    """Create a server's access control from the [security] section of models.toml.
-
-    Args:
-        record: Audit callback for denied requests, called with an event name and fields.
-
-    Raises:
-        MpidlError: The identity, the site's files or the policy are invalid.
-    """
-    if not settings.identity:
-        return AccessControl(OpenAccess())
-    load_extra("cryptography", "serving with certificates")
-    from mpidl.serving.access.secured import open_secured
-
-    return open_secured(settings, record)

@@ -36,6 +36,7 @@ from mpidl.serving.access.rules import (
     RateLimit,
     RecentEntries,
     Record,
+    parse_bearer,
 )
 from mpidl.serving.access.tls import KEY, tls_context
 from mpidl.serving.protocol.errors import Forbidden, TooMany, Unauthenticated, Unavailable
@@ -186,10 +187,6 @@ async def follow_renewals(tls: ServerTls, announce: Callable[[str], None]) -> No
         last = problem
 
 
-SCHEME = "bearer "
-MAX_TOKEN = 16 << 10  # characters
-
-
 class SecuredAccess:
     """`AccessRules` that use the site's certificates, tokens and policy.
 
@@ -204,6 +201,7 @@ class SecuredAccess:
     """
 
     is_open = False
+    has_identity = True
 
     def __init__(
         self,
@@ -277,7 +275,7 @@ class SecuredAccess:
 
     def _identify(self, peer: Peer) -> Subject:
         self._load()
-        token = _read_token(peer.authorization)
+        token = parse_bearer(peer.authorization)
         if token is not None and self.settings.clients != "certificates":
             return self._tokens.verify(token)
         if peer.certificate is not None and self.settings.clients != "tokens":
@@ -315,13 +313,6 @@ class SecuredAccess:
             )
 
 
-def _read_token(header: str | None) -> str | None:
-    """Extract the bearer token from an Authorization header, or return None."""
-    if header is None or len(header) > MAX_TOKEN or not header.lower().startswith(SCHEME):
-        return None
-    return header[len(SCHEME) :].strip()
-
-
 def _verify(trust: SiteTrust, der: bytes) -> Subject:
     """Validate a DER client certificate and return its subject."""
     try:
@@ -332,7 +323,14 @@ def _verify(trust: SiteTrust, der: bytes) -> Subject:
 
 
 def open_secured(settings: SecuritySettings, record: Record) -> AccessControl:
-    """Set up TLS and authentication for a server that has a certificate."""
+    """Set up TLS and authentication for a server that has a certificate.
+
+    Args:
+        record: Audit callback for denied requests, called with an event name and fields.
+
+    Raises:
+        MpidlError: The identity, the site's files or the policy are invalid.
+    """
     folder = named_folder(settings.identity)
     passphrase = keystore.passphrase_of(folder / "key.pem", str(folder))
     identity, site = load_identity(folder, passphrase), SiteFiles()

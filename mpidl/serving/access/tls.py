@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
+from mpidl.serving.access.token import MAX_BYTES, TOKEN, read_token
+from mpidl.serving.protocol.endpoint import is_loopback
 
 if TYPE_CHECKING:
     from mpidl.security.identity.identity import SiteTrust
@@ -24,24 +26,32 @@ _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_L
 
 @dataclass(frozen=True)
 class Login:
-    """The credentials that a client presents to servers of its site.
+    """The credentials that a client presents to a server.
 
     Attributes:
         identity: An identity name or folder; "" for no client certificate.
-        token_file: A file of mode 0600 that holds a token; None for no token.
+        token_file: A file that holds a token; None for no token.
     """
 
     identity: str = ""
     token_file: Path | None = None
 
     def read_token(self) -> str:
-        """Return the current token, or "". Raises SecurityError if others can read it."""
+        """Return the current token, or "". Raises SecurityError if others can read a signed one."""
         if self.token_file is None:
             return ""
+        if TOKEN.fullmatch(token := read_token(self.token_file)):
+            return token
         load_extra("cryptography", "authenticating with a token")
         from mpidl.security.identity.keystore import read_private
 
-        return read_private(self.token_file, 16 << 10).decode("ascii", "replace").strip()
+        return read_private(self.token_file, MAX_BYTES).decode("ascii", "replace").strip()
+
+    def needs_tls(self, host: str) -> bool:
+        """Return whether to use TLS. Only a server's own token may go to loopback without it."""
+        if self.identity or self.token_file is None:
+            return bool(self.identity)
+        return not (is_loopback(host) and TOKEN.fullmatch(self.read_token()))
 
     @cached_property
     def context(self) -> ssl.SSLContext:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -34,8 +35,7 @@ from mpidl.serving.protocol.endpoint import (
     MODELS,
     Endpoint,
     place_of,
-    read_endpoint,
-    warn_if_replaceable,
+    read_trusted_endpoint,
 )
 from mpidl.serving.protocol.tensors import NAMES
 
@@ -55,7 +55,8 @@ class InferenceClient:
         model: Name of the model, if the server has several.
         wait: Seconds to wait for the server each time that it starts, restarts or is overloaded.
         timeout: Seconds without a response after which the connection counts as broken.
-        token: File with an access token. It is read again if the server rejects the token.
+        token: File with an access token; by default the file that endpoint.json names. It is read
+            again if the server rejects the token.
         identity: Identity whose certificate authenticates the client.
         address: Host and REST port to use instead of those in endpoint.json, such as a tunnel.
 
@@ -218,12 +219,11 @@ def find_server(
 def _connect(
     place: Path, address: tuple[str, int] | None, login: Login | None, timeout: float
 ) -> Client:
-    """Create a client, with TLS if it has credentials or endpoint.json lists a certificate."""
-    if address is not None and not place.is_file():
+    """Create a client, with the token that endpoint.json names unless it has credentials."""
+    if address is not None and not (place.is_file() and os.access(place, os.R_OK)):
         return Client(*address, timeout, login=login)
-    endpoint = read_endpoint(place)
-    warn_if_replaceable(place)
-    if endpoint.token_file and login == Login():
+    endpoint = read_trusted_endpoint(place)
+    if endpoint.token_file and login in (None, Login()):
         login = Login(token_file=Path(endpoint.token_file))
     host, port = address or reach(endpoint)
     return Client(

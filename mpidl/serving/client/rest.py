@@ -9,6 +9,7 @@ import http.client
 import time
 from collections.abc import Iterable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar
 from urllib.parse import quote
 
@@ -91,10 +92,16 @@ class LoginError(ConfigError):
 
 
 class Address(msgspec.Struct, frozen=True):
-    """The host and port of a REST or gRPC server."""
+    """The host and port of a REST or gRPC server, and the file of its token if it has one."""
 
     host: str
     port: int
+    token_file: Path | None = None
+
+    def read_headers(self) -> list[tuple[str, str]]:
+        """Return the HTTP headers or gRPC metadata that authenticate a request."""
+        token = Login(token_file=self.token_file).read_token()
+        return [("authorization", f"Bearer {token}")] if token else []
 
     @property
     def text(self) -> str:
@@ -172,7 +179,7 @@ class Client:
     Args:
         port: The REST port.
         timeout: Socket timeout in seconds.
-        login: Credentials, which require TLS.
+        login: The client's credentials.
         fingerprint: SHA-256 of the server's TLS certificate, or "".
         instance: The instance id that the server must have; "" accepts any server.
     """
@@ -188,7 +195,7 @@ class Client:
         instance: str = "",
     ) -> None:
         login = login or Login()
-        uses_tls = bool(fingerprint) or login != Login()
+        uses_tls = bool(fingerprint) or login.needs_tls(host)
         self.where = f"http{'s' * uses_tls}://{Address(host, port).text}"
         self._instance = instance
         self._connection: http.client.HTTPConnection
@@ -196,10 +203,12 @@ class Client:
         self._headers = {INSTANCE: instance} if instance else {"Accept-Encoding": "identity"}
         if uses_tls:
             self._connection = VerifiedConnection(host, port, timeout, login, fingerprint)
-            if self._connection.token:
-                self._headers["Authorization"] = f"Bearer {self._connection.token}"
+            token = self._connection.token
         else:
             self._connection = http.client.HTTPConnection(host, port, timeout=timeout)
+            token = login.read_token()
+        if token:
+            self._headers["Authorization"] = f"Bearer {token}"
 
     def close(self) -> None:
         self._connection.close()

@@ -204,7 +204,7 @@ def is_known(host: str, allowed: Collection[str]) -> bool:
 def check_host(access: AccessRules, allowed: Collection[str], scope: dict[str, Any]) -> None:
     """Reject a browser request with an unknown Host header, to prevent DNS rebinding.
 
-    Only servers without authentication (and thus without TLS) need this check. A request counts as
+    Only servers without an identity (and thus without TLS) need this check. A request counts as
     coming from a browser if it has an Accept-Language or Origin header.
 
     Requests with a Sec-Fetch-Site header are accepted. Browsers send that header only to local or
@@ -218,7 +218,7 @@ def check_host(access: AccessRules, allowed: Collection[str], scope: dict[str, A
     browser = b"accept-language" in headers or b"origin" in headers
     host = headers.get(b"host", b"").decode("latin-1")
     direct = browser and b"sec-fetch-site" not in headers
-    if access.is_open and direct and not is_known(host, allowed):
+    if not access.has_identity and direct and not is_known(host, allowed):
         raise Forbidden(
             f"browsers may not reach this server by the name {host[:200]!r}",
             remedy="use localhost and an SSH tunnel, or add the name to server.allowed_hosts in "
@@ -235,7 +235,7 @@ def check_origin(access: AccessRules, allowed: Collection[str], scope: dict[str,
     site = get_header(scope, b"sec-fetch-site")  # reliable even through a proxy
     host = origin.partition(b"://")[2]
     accepted = host == get_header(scope, b"host") if site is None else site == b"same-origin"
-    if access.is_open and scope["path"].startswith("/v2/repository/models/"):
+    if not access.has_identity and scope["path"].startswith("/v2/repository/models/"):
         accepted = accepted and is_known(host.decode("latin-1"), allowed)  # hubs share one origin
     if not accepted:
         raise Forbidden(

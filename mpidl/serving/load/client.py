@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import urlsplit
@@ -14,8 +14,9 @@ from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.registry import Registry
+from mpidl.serving.access.tls import Login
 from mpidl.serving.client.following import choose_model
-from mpidl.serving.client.rest import Address, Client
+from mpidl.serving.client.rest import Address, Client, UnreachableError
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.protocol.tensors import TensorSpec, check_datatype
 
@@ -68,23 +69,42 @@ PROTOCOLS: Registry[LoadProtocol] = Registry(
 )
 
 
-def read_address(text: str, protocol: str) -> Address:
+def read_address(text: str, protocol: str, token_file: Path | None = None) -> Address:
     """Parse `host:port` or `http://host:port`, or look up the server of a run folder.
+
+    Args:
+        token_file: Replaces the token that the server's endpoint.json names.
 
     Raises:
         ConfigError: The address is invalid, or no reachable server runs there.
     """
+    address = _find_address(text, protocol)
+    if token_file and Login(token_file=token_file).needs_tls(address.host):
+        what = "the load test has no TLS, so it sends only a server's own token, to localhost"
+        remedy = "serve without --identity, and run this on the server's node or through a tunnel"
+        raise ConfigError(what, option="--token", remedy=remedy)
+    return Address(address.host, address.port, token_file or address.token_file)
+
+
+def _confirm_server(server: endpoint.Endpoint, host: str) -> Path | None:
+    """Return a server's token file. Raises UnreachableError if another server has its port."""
+    if server.fingerprint or not server.instance:
+        return None
+    with Client(host, server.http_port, instance=server.instance) as client:
+        client.is_ready()
+    return Path(server.token_file) if server.token_file else None
+
+
+def _find_address(text: str, protocol: str) -> Address:
     if text and Path(text).exists():
-        server = endpoint.read_endpoint(endpoint.place_of(Path(text)))
+        server = endpoint.read_trusted_endpoint(endpoint.place_of(Path(text)))
         if server.target is None:
             what, remedy = f"the server can be reached on {server.host} only", server.tunnel
             raise ConfigError(
                 what, where=text, remedy=f"run '{remedy}', then use the address 127.0.0.1:PORT"
             )
-        if server.instance and not server.fingerprint:
-            with Client(server.target, server.http_port, instance=server.instance) as client:
-                client.is_ready()  # raises if another server has taken the port
-        return Address(server.target, server.grpc_port if protocol == "grpc" else server.http_port)
+        number = server.grpc_port if protocol == "grpc" else server.http_port
+        return Address(server.target, number, _confirm_server(server, server.target))
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")
         host, port = parts.hostname, parts.port
@@ -97,7 +117,11 @@ def read_address(text: str, protocol: str) -> Address:
             where="mpidl bench serve",
             remedy="name host and port, such as 127.0.0.1:8000, or the run folder that is served",
         )
-    return Address(host, port or PROTOCOLS[protocol].PORT)
+    port = port or PROTOCOLS[protocol].PORT
+    if endpoint.is_loopback(host) and (local := endpoint.find_by_port(port)):
+        with suppress(UnreachableError):  # a server that was killed has left its file
+            return Address(host, port, _confirm_server(local, host))
+    return Address(host, port)
 
 
 def make_infer(

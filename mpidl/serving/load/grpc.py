@@ -35,6 +35,7 @@ class GrpcClient:
     def __init__(self, address: Address, timeout: float) -> None:
         self.where = f"grpc://{address.text}"
         self._timeout = timeout
+        self._metadata = address.read_headers()
         self._grpc = load_extra("grpc", FOR)
         self._messages = load_messages()
         self._channel = self._grpc.insecure_channel(address.text, _OPTIONS)
@@ -65,12 +66,15 @@ class GrpcClient:
         )
         request = getattr(self._messages, f"{method}Request")(**fields)
         try:
-            return call(request, timeout=self._timeout, wait_for_ready=False)
+            return call(
+                request, timeout=self._timeout, metadata=self._metadata, wait_for_ready=False
+            )
         except self._grpc.RpcError as error:
             code, text = error.code().name, str(error.details())[:2000]
-            if code in _REFUSED:
+            if code in (*_REFUSED, "UNAUTHENTICATED"):
                 what = f"the server says: {text}"
-                raise ConfigError(what, where=self.where, remedy=LOOK) from error
+                remedy = LOOK if code in _REFUSED else "pass the token's file with --token"
+                raise ConfigError(what, where=self.where, remedy=remedy) from error
             what = f"no server answers: {code}, {text}"
             remedy = "check that it still runs (squeue) and that this is its gRPC port"
             raise PlatformError(what, where=self.where, remedy=remedy) from error
@@ -85,6 +89,7 @@ class GrpcConnection:
         self._timeout = timeout
         self._channel: Any = None
         self._call: Any = None
+        self._metadata = address.read_headers()
 
     async def send(self) -> str:
         """Send the request; return OK, "timeout", or the name of a gRPC status."""
@@ -93,7 +98,7 @@ class GrpcConnection:
             self._channel = aio.insecure_channel(self._address.text, _OPTIONS)
             # Raw bytes, so that client-side parsing is not measured
             self._call = self._channel.unary_unary(f"/{SERVICE}/ModelInfer")
-        call = self._call(self._message, timeout=self._timeout)
+        call = self._call(self._message, timeout=self._timeout, metadata=self._metadata)
         code: str = (await call.code()).name
         return _WORDS.get(code, code)
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from mpidl.serving.access.tls import Login
 from mpidl.serving.client.rest import HEADER_LENGTH, Address, Client, encode_request, model_path
 from mpidl.serving.load.measure import OK
 
@@ -98,7 +99,9 @@ class Rest:
 
     @staticmethod
     def ask(address: Address, timeout: float) -> Client:
-        return Client(address.host, address.port, timeout)
+        return Client(
+            address.host, address.port, timeout, login=Login(token_file=address.token_file)
+        )
 
     @staticmethod
     def encode(address: Address, model: str, inputs: Mapping[str, NDArray[Any]]) -> bytes:
@@ -110,6 +113,7 @@ class Rest:
             "Content-Type: application/octet-stream",
             f"Content-Length: {len(body)}",
             f"{HEADER_LENGTH}: {head}",
+            *(f"{name}: {value}" for name, value in address.read_headers()),
         ]
         return "\r\n".join([*lines, "", ""]).encode() + body
 

@@ -5,20 +5,22 @@ A SLURM job may start on any node and port; `mpidl query` reads this file to fin
 
 from __future__ import annotations
 
+import ipaddress
 import os
+import shlex
 import socket
 import stat
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
-from mpidl.errors import ConfigError, DataError, wrap
-from mpidl.files import read_error, write_file, writing
+from mpidl.errors import ConfigError, DataError, SecurityError, wrap
+from mpidl.files import is_own, read_error, write_file, writing
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 
@@ -91,6 +93,14 @@ class Endpoint(msgspec.Struct, frozen=True):
         return f"ssh -N {options} {self.host}"
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach an address."""
+    try:
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
 def describe_endpoint(
     address: str,
     http_port: int,
@@ -131,35 +141,40 @@ def place_of(path: Path) -> Path:
     return path.absolute().parent / FILE
 
 
+def _port_link(port: int) -> Path:
+    """Return the link from a port of this machine to the endpoint file of this user's server."""
+    return Path(tempfile.gettempdir(), f"mpidl-ports-{os.geteuid()}", str(port))
+
+
+def find_by_port(port: int) -> Endpoint | None:
+    """Return the endpoint of the server that this user has started on a port of this machine."""
+    link = _port_link(port)
+    if not (is_own(link.parent) and link.is_file()):
+        return None
+    endpoint = read_trusted_endpoint(link.resolve())
+    return endpoint if port in (endpoint.http_port, endpoint.grpc_port) else None
+
+
 @contextmanager
-def announced(
-    endpoint: Endpoint, served: Path, file: Path | None = None
-) -> Iterator[Callable[[str], None]]:
-    """Write endpoint.json, which tells clients the server's address; remove it after the `with`
-    block.
+def announced(endpoint: Endpoint, path: Path) -> Iterator[Callable[[str], None]]:
+    """Write the endpoint file, which gives clients the server's address; remove it afterward.
 
     Also prints the command for an SSH tunnel. Yields a function that updates the file with the
     fingerprint of a renewed certificate.
 
-    Args:
-        served: The served models.toml, run folder or checkpoint, next to which the file is written.
-        file: An explicit path for the file.
-
     Raises:
-        DataError: `file` cannot be written. If the default path is not writable, only a note is
-            printed.
+        DataError: The file cannot be written.
     """
-    path = file or place_of(served)
     logger.notice(f"from a login node: {endpoint.tunnel}")
-    try:
-        with writing(path):
-            write_endpoint(endpoint, path)
-    except DataError as error:
-        if file is not None:
-            raise
-        logger.notice(
-            f"{error}\n  or name a file with --endpoint, for 'mpidl query' to find this server"
-        )
+    links = [_port_link(port) for port in (endpoint.http_port, endpoint.grpc_port)]
+    for link in links:
+        with suppress(OSError):  # clients can still name the file
+            link.parent.mkdir(0o700, exist_ok=True)
+            if is_own(link.parent):
+                link.unlink(missing_ok=True)
+                link.symlink_to(path.absolute())
+    with writing(path):
+        write_endpoint(endpoint, path)
 
     def renew(fingerprint: str) -> None:
         nonlocal endpoint
@@ -172,9 +187,9 @@ def announced(
     try:
         yield renew
     finally:
-        if _is_there(endpoint, path):
+        for file in [*links, path] if _is_there(endpoint, path) else links:
             with suppress(OSError):
-                path.unlink()
+                file.unlink()
 
 
 def write_endpoint(endpoint: Endpoint, path: Path) -> None:
@@ -191,24 +206,22 @@ def _is_there(endpoint: Endpoint, path: Path) -> bool:
     return False
 
 
-def warn_if_replaceable(path: Path) -> None:
-    """Warn if another user can change an endpoint file, and so redirect its clients."""
-    others_write = stat.S_IWGRP | stat.S_IWOTH
-    with suppress(OSError):
-        for part in dict.fromkeys([path, path.parent, path.resolve().parent]):
-            status = part.stat()
-            is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
-            if status.st_uid not in (0, os.geteuid()):
-                _warn_of_redirection(path, f"{part} belongs to another user")
-                return
-            if status.st_mode & others_write and not is_sticky:
-                _warn_of_redirection(path, f"run 'chmod go-w {part}'")
-                return
+def read_trusted_endpoint(path: Path) -> Endpoint:
+    """Read an endpoint file for a client; see `read_endpoint`.
 
-
-@cache
-def _warn_of_redirection(path: Path, detail: str) -> None:
-    logger.warning(f"others can change {path}, and so send your requests elsewhere: {detail}")
+    Raises:
+        SecurityError: Another user can have written the file, and so redirect the client.
+    """
+    with suppress(OSError):  # `read_endpoint` reports it
+        status, name = path.stat(), shlex.quote(str(path))
+        if {status.st_uid, path.lstat().st_uid} - {0, os.geteuid()}:
+            what = "belongs to another user, who could send your requests elsewhere"
+            remedy = "if you trust that user, copy the file and name your copy"
+            raise SecurityError(what, file=path, remedy=remedy)
+        if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+            what = "other users can change this file, and so send your requests elsewhere"
+            raise SecurityError(what, file=path, remedy=f"check it, and run 'chmod go-w {name}'")
+    return read_endpoint(path)
 
 
 def read_endpoint(path: Path) -> Endpoint:

@@ -11,9 +11,7 @@ import torch.distributed as c10d
 from mpidl.comm.context import Context
 from mpidl.comm.protected import is_protected
 from mpidl.errors import ConfigError
-from mpidl.patches.lookup import torch_at_least
-
-LOOPBACK = "127.0.0.1"
+from mpidl.patches.store import LOOPBACK, host_store
 
 
 class LazyStore(c10d.Store):  # type: ignore[misc]
@@ -86,7 +84,7 @@ def open_store(context: Context) -> tuple[LazyStore, str, int]:
             with socket.create_server((interface, 0)) as unused:
                 free_port = unused.getsockname()[1]
                 if not is_protected(context.comm):
-                    server = _serve(interface)
+                    server = host_store(interface)
                     port = server.port
                 else:
                     problem = "messages are encrypted"
@@ -95,12 +93,3 @@ def open_store(context: Context) -> tuple[LazyStore, str, int]:
     shared = host, port, free_port, problem
     host, port, free_port, problem = context.bcast_object(shared, tuple[str, int, int, str])
     return LazyStore((host, port), problem, server), host, free_port
-
-
-def _serve(interface: str) -> Any:
-    listener = socket.create_server((interface, 0))
-    port = listener.getsockname()[1]
-    options = {"master_listen_fd": listener.detach()}
-    if not torch_at_least("2.8"):  # its libuv server cannot take over a socket
-        options["use_libuv"] = False
-    return c10d.TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, **options)

@@ -159,7 +159,7 @@ def start_mpidl(folder: Path, name: str) -> Iterator[Running]:
         f'[models.{name}]\npath = "net.py:{model.kind}"\nmax_batch_size = {model.max_batch_size}'
     )
     command = ["mpirun", "--bind-to", "none", "-n", str(model.workers + 1), "mpidl", "serve"]
-    command += [str(folder / "models.toml"), "--http-port", "0", "--grpc-port", "0"]
+    command += [str(folder / "models.toml"), "--http-port", "0", "--grpc-port", "0", "--no-auth"]
     with start(command, folder / "mpidl.log", "ssh -N") as pid, InferenceClient(folder) as client:
         client.describe()  # waits for endpoint.json
         endpoint = json.loads((folder / "endpoint.json").read_text())

@@ -181,7 +181,7 @@ def batch_time(http: str) -> float:
 
 def measure(args: argparse.Namespace, run: Path, folder: Path) -> None:
     (folder / "models.toml").write_text(MODELS.format(run=run))
-    ports = ("--http-port", "0", "--grpc-port", "0")
+    ports = ("--http-port", "0", "--grpc-port", "0", "--no-auth")  # as its peers
     ours, line = start(["mpirun", "-n", "2", "mpidl", "serve", str(folder / "models.toml"), *ports])
     http, grpc = re.findall(r"//([\d.:]+)", line)
     peer, line = start([sys.executable, str(HERE / "onnx_server.py"), str(run)])

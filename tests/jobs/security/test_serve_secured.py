@@ -58,7 +58,7 @@ def make_serving_site(folder: Path, patch: pytest.MonkeyPatch) -> Site:
 
 
 def serve(run: Path) -> Iterator[Serving]:
-    made = Serving(run, options=("--identity", "serve"))
+    made = Serving(run, options=("--identity", "serve"), authenticates=True)
     yield made
     job = made.stop()
     assert job.status == 75, job.err

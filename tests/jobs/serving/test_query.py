@@ -104,7 +104,7 @@ def check_endpoint(path: Path) -> None:
         "host", "address", "http_port", "grpc_port", "job", "pid", "models", "started",
         "fingerprint", "token_file", "instance",
     }  # fmt: skip
-    assert about["fingerprint"] == about["token_file"] == ""  # it has no identity
+    assert about["fingerprint"] == "" and about["token_file"] == str(path.with_suffix(".token"))
     assert about["host"] == os.uname().nodename and about["models"] == ["run"]
     os.kill(about["pid"], 0)  # it is there
 
@@ -125,7 +125,8 @@ def check_other_forms(
     np.savetxt(folder / "x.csv", images.reshape(101, 100), fmt="%d", delimiter=",")
     address = json.loads((run / "endpoint.json").read_text())
     reached = f"{address['address']}:{address['http_port']}"
-    job = query(str(folder), "--address", reached, "--input", str(folder / "x.csv"), "--json")
+    options = ("--address", reached, "--token", address["token_file"], "--json")
+    job = query(str(folder), "--input", str(folder / "x.csv"), *options)
     assert job.result["outputs"]["label"] == expected["label"].tolist(), job.err
 
 

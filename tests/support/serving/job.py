@@ -32,12 +32,24 @@ LIFE = 1800  # seconds for all tests of a server
 
 
 class Serving:
-    """A running server."""
+    """A running server, which is open to any client unless `authenticates`."""
 
     def __init__(
-        self, path: Path, *mpirun: str, ranks: int = 2, options: tuple[str, ...] = ()
+        self,
+        path: Path,
+        *mpirun: str,
+        ranks: int = 2,
+        options: tuple[str, ...] = (),
+        authenticates: bool = False,
     ) -> None:
-        ports = ("--http-port", "0", "--grpc-port", "0", *options)
+        ports = (
+            "--http-port",
+            "0",
+            "--grpc-port",
+            "0",
+            *options,
+            *["--no-auth"] * (not authenticates),
+        )
         command = (*mpirun, "mpidl", "serve", str(path), *ports)
         self.process = start(ranks, *command, limit=LIFE)
         assert self.process.stdout is not None

@@ -17,9 +17,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from mpidl.errors import SecurityError
 from mpidl.security.policy.access import SiteFiles, sign_policy
 from mpidl.security.policy.tokens import make_token
-from mpidl.serving.access import rules as access_module
-from mpidl.serving.access.rules import Peer, control_access
-from mpidl.serving.access.secured import SecuredAccess
+from mpidl.serving.access.rules import Peer
+from mpidl.serving.access.secured import SecuredAccess, open_secured
 from mpidl.serving.endpoints.http import _error
 from mpidl.serving.endpoints.http_access import CERTIFICATE
 from mpidl.serving.protocol.errors import ServingError
@@ -208,8 +207,7 @@ def test_limits(site: Site) -> None:
 
 def test_a_server_needs_its_own_certificate(site: Site) -> None:
     with pytest.raises(SecurityError, match="for server"):
-        control_access(SecuritySettings(identity="bob"), print)
-    assert isinstance(control_access(SecuritySettings(), print).access, access_module.OpenAccess)
+        open_secured(SecuritySettings(identity="bob"), print)
 
 
 # --- over REST ---

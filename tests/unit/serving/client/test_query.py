@@ -71,9 +71,9 @@ def test_the_file_is_there_for_a_time_and_for_the_owner_alone(
     path.with_name("endpoint.json.partial").chmod(0o644)
     before = os.umask(0)
     try:
-        with endpoints.announced(made(), tmp_path):
+        with endpoints.announced(made(), path):
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
-            assert endpoints.read_endpoint(path) == made()
+            assert endpoints.read_endpoint(path) == made() == endpoints.find_by_port(8001)
     finally:
         os.umask(before)
     assert list(tmp_path.iterdir()) == []
@@ -84,18 +84,13 @@ def test_the_file_is_there_for_a_time_and_for_the_owner_alone(
 
 def test_the_file_of_another_server_stays(tmp_path: Path) -> None:
     path, other = tmp_path / "endpoint.json", made(pid=7)
-    with endpoints.announced(made(), tmp_path):
+    with endpoints.announced(made(), path):
         endpoints.write_endpoint(other, path)
     assert endpoints.read_endpoint(path) == other
 
 
-def test_a_folder_that_cannot_be_written(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (tmp_path / "endpoint.json").mkdir()
-    with endpoints.announced(made(), tmp_path):
-        assert "--endpoint" in capsys.readouterr().err
-    with pytest.raises(DataError), endpoints.announced(made(), tmp_path, tmp_path / "no" / "e"):
+def test_a_folder_that_cannot_be_written(tmp_path: Path) -> None:
+    with pytest.raises(DataError), endpoints.announced(made(), tmp_path / "no" / "e"):
         pass
 
 

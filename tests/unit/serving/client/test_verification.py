@@ -138,20 +138,19 @@ def test_a_token_goes_only_to_its_unrevoked_audience(tmp_path, paths, own_site, 
     assert not paths
 
 
-@pytest.mark.parametrize(
-    ("folder", "file", "count"), [(0o1777, 0o600, 0), (0o775, 0o600, 1), (0o755, 0o666, 1)]
-)
-def test_an_endpoint_that_others_can_change_is_reported(tmp_path, capsys, folder, file, count):
+def test_an_endpoint_that_others_can_change_is_refused(tmp_path, paths):
     async def test(made):
         async with listening(made, tmp_path) as port:
             announce(tmp_path, port)
-            tmp_path.chmod(folder)
-            (tmp_path / endpoint.FILE).chmod(file)
+            tmp_path.chmod(0o775)
             await infer(tmp_path)
-            await infer(tmp_path)
+            paths.clear()
+            (tmp_path / endpoint.FILE).chmod(0o620)
+            with raises(SecurityError, match="chmod go-w", file=tmp_path / endpoint.FILE):
+                await infer(tmp_path)
+            assert not paths
 
     with_server(tmp_path, test)
-    assert capsys.readouterr().err.count("chmod go-w") == count
 
 
 def test_a_new_token_in_a_shared_folder_is_reported(tmp_path, own_site, capsys):

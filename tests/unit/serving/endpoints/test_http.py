@@ -206,7 +206,8 @@ def test_addresses_of_both_kinds(
     async def test(made: Made) -> None:
         stop = asyncio.Event()
         stop.set()
-        await _listen(made.server, Options(tmp_path, host, 0, 0), AccessControl(OpenAccess()), stop)
+        options, control = Options(tmp_path, host, 0, 0), AccessControl(OpenAccess())
+        await _listen(made.server, options, control, tmp_path / "endpoint.json", stop)
         said = capsys.readouterr().out
         assert re.fullmatch(rf"serving m .*http://{shown}:\d+ .*grpc://{shown}:\d+\n", said)
 
