@@ -1,7 +1,7 @@
 """On one node, PyTorch's store, which has no authentication, listens on loopback only."""
 
-import os
 import subprocess
+import sys
 
 import pytest
 
@@ -28,7 +28,7 @@ dist.destroy_process_group()
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not os.path.exists("/proc/net/tcp"), reason="needs Linux")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @pytest.mark.parametrize("address", ["default", "own"])
 def test_the_store_listens_on_loopback(tmp_path, address):
     pytest.importorskip("torch")
