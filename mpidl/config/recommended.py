@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from mpidl.config.features import RunFeatures
 from mpidl.config.sync import needs_no_recipe
-from mpidl.sync import SynchronousStrategy
 
 if TYPE_CHECKING:
     from mpidl.config.load import Config
@@ -87,6 +86,5 @@ def _has_recipe(config: Config) -> bool:
 
 
 def _can_save_at_any_step(config: Config) -> bool:
-    """Return whether the result is known not to depend on when checkpoints are written."""
-    strategy = config.sync.chosen
-    return issubclass(strategy, SynchronousStrategy) and strategy.__module__.startswith("mpidl.")
+    """Return whether the strategy is built in. A custom one may depend on when it is saved."""
+    return config.sync.chosen.__module__.startswith("mpidl.")

@@ -124,6 +124,7 @@ class LoopNetwork:
     ) -> None:
         model = describer.model
         model.ops._use_device()
+        stops.has_optimizer = True
         self.settings = apply_recommended(configure_loop(optimizer, ranks.chosen())).sync
         self.context = ranks.members()
         localize_batch_norm(model, self.settings, self.context.size)
@@ -397,9 +398,9 @@ class LoopNetwork:
             for array, original in zip(arrays, originals, strict=True):
                 array[...] = original
 
-    def restore(self, path: Path, snapshot: Snapshot) -> RunState:
+    def restore(self, path: Path, snapshot: Snapshot, *, warns: bool) -> RunState:
         """Load the network, and return the rest of the run state. Collective."""
-        state, steps = self.checkpoints.restore(path, snapshot)
+        state, steps = self.checkpoints.restore(path, snapshot, warns=warns)
         self.begin(steps)
         self._served_steps = snapshot.meta.step
         self.safeguards.record_weights()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
 
@@ -239,7 +239,7 @@ class DistributedOptimizer:
         lr, count, loss, correct = map(as_number, (lr, count, loss, correct))
         return self._loop_network.update(StepScalars(loss, correct, count=count), lr)
 
-    def iterate_epochs(
+    def iterate_epochs(  # noqa: PLR0913
         self,
         dataset: Reader | str | Path,
         global_batch: int,
@@ -250,6 +250,8 @@ class DistributedOptimizer:
         every_minutes: float = MINUTES,
         every_steps: int = 0,
         seed: int = 0,
+        ignore: Sequence[str] = (),
+        accept_changes: bool = False,
     ) -> Iterator[Epoch]:
         """Yield the epochs of a loop that means the same under every strategy. Collective.
 
@@ -271,15 +273,30 @@ class DistributedOptimizer:
             every_minutes: Also save at this interval within an epoch; 0 disables it.
             every_steps: Also save at the multiples of this step; 0 disables it.
             seed: The seed of the sample order.
+            ignore: State that a restart may reset: keys of `epoch.values`, attributes of custom
+                layers as "LAYER.ATTRIBUTE", and the class names of other optimizers.
+            accept_changes: Resume although the layers, the normalization, the names in `others` or
+                the statistics of the data differ from those of the folder's checkpoint.
 
         Raises:
             CheckpointError: On all ranks, if the folder has a loop with another model, optimizer,
-                number of samples, global batch or seed.
-            ConfigError: On all ranks, if an argument is invalid or differs between the ranks.
+                dataset, global batch or seed.
+            ConfigError: On all ranks, if an argument is invalid or differs between the ranks, or if
+                state changes that the loop cannot save.
         """
         self._loop_network.require_synchronous("iterate_epochs")
         path = None if folder is None else Path(folder).expanduser()
-        plan = LoopPlan(global_batch, epochs, steps, path, every_minutes, every_steps, seed)
+        plan = LoopPlan(
+            global_batch,
+            epochs,
+            steps,
+            path,
+            every_minutes,
+            every_steps,
+            seed,
+            ignore,
+            accept_changes,
+        )
         return EpochLoop(self, self._loop_state, dataset, plan).run()
 
     def iterate_steps(self, steps: int) -> Iterator[int]:

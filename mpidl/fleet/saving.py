@@ -210,15 +210,19 @@ class LoopCheckpoints:
             return None
         return loops.load_for_loop(Path(place), self.context, is_file=is_file, complete=complete)
 
-    def restore(self, path: Path, snapshot: ckpt.Snapshot) -> tuple[RunState, int]:
-        """Restore the model, optimizer and strategy. Return the other state and the step count."""
+    def restore(self, path: Path, snapshot: ckpt.Snapshot, *, warns: bool) -> tuple[RunState, int]:
+        """Restore the model, optimizer and strategy. Return the other state and the step count.
+
+        Args:
+            warns: Whether to warn of other layers or another normalization.
+        """
         # `LoopState` decides which of the per-rank values are lost.
         prefixes = f"{VALUES}.", f"{LOOP_VALUES}."
         local = {n: arrays for n, arrays in snapshot.meta.own.items() if not n.startswith(prefixes)}
         without_values = msgspec.structs.replace(snapshot.meta, own=local)
         with route_messages(logger.notice if self.context.is_root else None):
             self._check(snapshot.meta, set(snapshot.datasets), str(path))
-            compare = partial(self._compare, snapshot.meta, str(path))
+            compare = partial(self._compare, snapshot.meta, str(path), warns)
             self.context.on_root(compare, f"comparing the model with {path}")
             state = self.arrays.fill([snapshot])
             state = keep_usable(state, without_values, self.sync, self.arrays)
@@ -230,9 +234,9 @@ class LoopCheckpoints:
             log_dropped(unused, "the loop has other settings now")
         return state, optimizer_steps
 
-    def _compare(self, meta: ckpt.Meta, file: str) -> None:
+    def _compare(self, meta: ckpt.Meta, file: str, warns: bool) -> None:
         """Log what differs between the model and a checkpoint with the same parameter shapes."""
-        if difference := self.describer.find_difference(meta, file):
+        if warns and (difference := self.describer.find_difference(meta, file)):
             logger.warning(
                 f"{file} was saved from another model: {difference}\n"
                 "  what to do: unless you intend this, use the model and the normalization of "

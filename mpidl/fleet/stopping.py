@@ -38,6 +38,7 @@ class Stops:
         apart: Whether the ranks train asynchronously, in which case each rank stops on its own
             signal.
         carried: Whether stop requests are being all-reduced together with the gradients.
+        has_optimizer: Whether the program has created a distributed optimizer.
         is_postponed: Whether a PyTorch loop is in an epoch's last step, after which a restart
             would find an empty epoch.
         poll: A collective that returns whether any rank passed True to it. PyTorch loops use it to
@@ -50,6 +51,7 @@ class Stops:
         self.has_exited = False
         self.apart = False
         self.carried = False
+        self.has_optimizer = False
         self.is_postponed = False
         self.poll: Callable[[bool], bool] | None = None
         self._signals: StopRequest | None = None
@@ -76,22 +78,35 @@ class Stops:
         self.carried = True
         self.agreed |= bool(requests)
 
-    def warn_if_unanswered(self) -> None:
-        """Warn once if no step has passed on a request that an earlier call has already seen."""
-        if self._has_warned or self.agreed or self.apart or not self.requested:
+    def check_answered(self) -> None:
+        """Act if no step has passed on a request that an earlier call has already seen.
+
+        Raises:
+            ConfigError: The program has several ranks and no optimizer, so that no step ever will.
+        """
+        if self.agreed or self.apart or not self.requested:
             return
         if self._pending_since is None:
             self._pending_since = time.monotonic()
             return
-        if self.carried and time.monotonic() - self._pending_since < UNANSWERED_SECONDS:
+        expects_step = self.carried or self.has_optimizer or self.poll is not None
+        context = current()
+        if not expects_step and (context.size if context else launcher.size()) == 1:
+            self.agreed = True
             return
+        is_overdue = time.monotonic() - self._pending_since >= UNANSWERED_SECONDS
+        if self.carried and not is_overdue:
+            return
+        what = (
+            "a stop was requested, but should_stop() returns False until a step of a distributed "
+            "optimizer has sent the request to all ranks"
+        )
+        remedy = "in a loop without such steps, call should_stop(comm=comm) on all ranks"
+        if is_overdue and not expects_step:
+            raise ConfigError(what, where="should_stop", remedy=remedy)
+        if not self._has_warned and _is_first_rank():  # a step may follow a long evaluation
+            logger.warning(f"{what}\n  what to do: {remedy}")
         self._has_warned = True
-        if _is_first_rank():
-            logger.warning(
-                "a stop was requested, but should_stop() returns False until a step of a "
-                "distributed optimizer has sent the request to all ranks\n  what to do: in a loop "
-                "without such steps, call should_stop(comm=comm) on all ranks"
-            )
 
     def listen(self, seconds: float | None) -> None:
         """Set the time limit if one is given. In the main thread, install the signal handlers."""
@@ -162,7 +177,7 @@ def should_stop(*, after: float | None = None, comm: MPITypes.Comm | Context | N
         return stops.is_announced
     if stops.poll is not None and not (stops.carried or stops.apart):
         stops.agreed |= stops.poll(stops.requested)
-    stops.warn_if_unanswered()
+    stops.check_answered()
     must_stop = (stops.agreed and not stops.is_postponed) or (stops.apart and stops.requested)
     stops.is_announced |= must_stop
     return must_stop

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -48,11 +47,13 @@ class StoredLoop(msgspec.Struct, frozen=True):
     Attributes:
         is_manual: Whether `optimizer.save` has written it, instead of the loop.
         root_names: The values that differ between the ranks only because rank 0 has set them.
+        built_as: See `LoopValues`.
     """
 
     samples: LoopSamples
     is_manual: bool = False
     root_names: tuple[str, ...] = ()
+    built_as: tuple[str, ...] = ()
 
 
 @dataclass
@@ -65,6 +66,8 @@ class LoopValues:
         per_rank: The restored values of which each rank had set its own.
         inherited: The checksum of each value that this rank had when the loop began, or when all
             ranks last had the same.
+        ignored: The argument `ignore` of the loop.
+        built_as: The `checksum_network` of each network before the loop has changed its layers.
     """
 
     values: Values = field(default_factory=dict)
@@ -73,6 +76,8 @@ class LoopValues:
     has_begun: bool = False
     per_rank: Collection[str] = ()
     inherited: dict[str, bytes] = field(default_factory=dict)
+    ignored: Collection[str] = ()
+    built_as: tuple[str, ...] = ()
 
     def record_inherited(self, ops: Ops) -> None:
         """Note the values that this rank has not computed itself."""
@@ -161,27 +166,46 @@ class ValueCodec:
         return self._ops.to_device(value["array"]).reshape(value["array"].shape)
 
 
-def replace_values(values: Values, saved: Values) -> list[str]:
-    """Update `values`. Return the names whose old array, list or dict the program still has."""
-    shared = [name for name in saved if name in values and _is_held_elsewhere(values, name)]
-    values.update(saved)
-    return shared
+def restore_values(values: Values, saved: Values, parameters: Sequence[Array]) -> None:
+    """Update `values`. Lists, dicts and arrays are filled in place, since a program may hold them.
+
+    Args:
+        parameters: Arrays that a value may refer to, and that must not be overwritten.
+    """
+    protected = {id(_owner(array)) for array in parameters}
+    filled: dict[int, object] = {}  # one placeholder may stand for several values
+
+    def fill(old: Any, new: Any) -> object:
+        if type(old) is not type(new) or id(old) in filled:
+            return new
+        if isinstance(new, tuple):
+            return (*map(fill, old, new), *new[len(old) :])
+        if isinstance(new, list):
+            filled[id(old)] = old
+            old[:] = [*map(fill, old, new), *new[len(old) :]]
+        elif isinstance(new, dict):
+            filled[id(old)] = old
+            items = {key: fill(old.get(key), item) for key, item in new.items()}
+            old.clear()
+            old.update(items)
+        elif _can_hold(old, new) and id(_owner(old)) not in protected:
+            filled[id(old)] = old
+            old[...] = new
+        else:
+            return new
+        return old
+
+    values.update({name: fill(values.get(name), value) for name, value in saved.items()})
 
 
-def _is_held_elsewhere(container: Any, key: object, depth: int = 4) -> bool:
-    """Return whether an item, or one within it, is mutable and has a second reference."""
-    probe: list[object] = [[]]  # the count of a single reference depends on the Python version
-    is_shared = sys.getrefcount(container[key]) > sys.getrefcount(probe[0])
-    value = container[key]
-    if is_shared and (isinstance(value, np.ndarray | list | dict) or is_device(value)):
-        return True
-    if isinstance(value, np.ndarray):  # it may be a view of the program's array
-        is_view = isinstance(value.base, np.ndarray)
-        return is_view and sys.getrefcount(value.base) > sys.getrefcount(probe[0])
-    if not depth or not isinstance(value, list | tuple | dict):
-        return False
-    keys = value if isinstance(value, dict) else range(len(value))
-    return any(_is_held_elsewhere(value, inner, depth - 1) for inner in keys)
+def _can_hold(old: Any, new: Any) -> bool:
+    is_writable = old.flags.writeable if isinstance(old, np.ndarray) else is_device(old)
+    return bool(is_writable and (old.shape, old.dtype) == (new.shape, new.dtype))
+
+
+def _owner(array: Any) -> object:
+    base = getattr(array, "base", None)
+    return array if base is None else base
 
 
 def _map_items(convert: Callable[[object], object], value: object) -> object:

@@ -37,6 +37,7 @@ KEPT = 100  # entries of the checkpoint history
 _BACKDATED = 2  # seconds, for file systems with coarse times
 _command: RunCommand | None = None  # of this process
 _launch: ScriptLaunch | None = None  # if `mpidl launch` has started this process
+_recorded: set[str] = set()  # the folders to which this process has saved
 
 
 class JobStart(msgspec.Struct, frozen=True):
@@ -324,9 +325,17 @@ def check_identity(folder: Path, *, will_train: bool) -> None:
     report_changes(before, now)
 
 
+def is_folder_restart(folder: Path) -> bool:
+    """Return whether an earlier start of this job has written the checkpoints of a folder."""
+    if os.path.realpath(folder) in _recorded:
+        return False
+    return is_restart(read_run_record(folder / NAME).command, _current_command())
+
+
 def record_checkpoint(path: Path, step: int) -> None:
     """Add a complete checkpoint to the record of its folder. Call it on one rank."""
     record = path.with_name(NAME)
+    _recorded.add(os.path.realpath(path.parent))
     name = os.path.normpath(path.absolute())
     history = [saved for saved in read_run_record(record).checkpoints if saved.path != name]
     history.append(SavedFile(name, step, history[-1].number + 1 if history else 1))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from types import ModuleType
 
 from mpidl import nn
 from mpidl.checkpoint.file.network import StoredLayer, StoredNetwork
 from mpidl.log import logger
-from mpidl.modeling.handbuilt.layers import MANAGED
+from mpidl.modeling.handbuilt.layers import MANAGED, describe_layer
 from mpidl.nn.construction import construction_of
 
 LARGE_ARGUMENT = 1 << 20  # bytes
@@ -37,6 +38,19 @@ def disclose_custom_layers(model: nn.Model, network: StoredNetwork) -> None:
                 f"{size / 2**20:.1f} MiB\n  what to do: if its readers must not get these data, "
                 "pass the constructor only what it computes from them"
             )
+
+
+def list_unsaved_attributes(model: nn.Model) -> Iterator[tuple[nn.Layer, str]]:
+    """Yield the attributes that a custom layer's constructor has set and that cannot be saved.
+
+    An attribute that starts as None, and a private dict, are caches of a pass.
+    """
+    for layer in model.walk():
+        stored = describe_layer(layer, lambda argument: 0)
+        for name in _list_dropped(layer, stored) if stored.is_custom else ():
+            initial = construction_of(layer).attributes[name]
+            if initial is not None and not (name.startswith("_") and type(initial) is dict):
+                yield layer, name
 
 
 def _list_dropped(layer: nn.Layer, stored: StoredLayer) -> list[str]:

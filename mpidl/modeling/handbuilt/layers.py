@@ -7,6 +7,7 @@ such as a random projection that the constructor has drawn.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from itertools import zip_longest
 from textwrap import shorten
@@ -104,6 +105,39 @@ def describe_network(model: nn.Model) -> StoredNetwork:
     if not model._is_whole:
         problems.append("this rank has only a part of its layers")
     return StoredNetwork(stored, top, shape, next(iter(problems), ""))
+
+
+def checksum_network(model: nn.Model) -> str:
+    """Return a checksum of a model's layers, with their arguments and constant attributes."""
+    parts = [
+        (layer.class_name, layer.arguments | {"synchronized": None}, layer.attributes)
+        for layer in describe_network(model).layers
+    ]
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]
+
+
+def restore_layer_edits(model: nn.Model, saved: StoredNetwork) -> None:
+    """Repeat what training has changed in the layers, such as a dropout rate or a counter.
+
+    Args:
+        saved: The later description of a model that was built like this one.
+    """
+    for layer, ours, theirs in zip(
+        model.walk(), describe_network(model).layers, saved.layers, strict=False
+    ):
+        present, edited = ours.arguments, theirs.arguments
+        if ours.is_custom:
+            present, edited = ours.attributes | ours.state, theirs.attributes | theirs.state
+        for name, tree in edited.items():
+            if name == "synchronized" or present.get(name, tree) == tree:
+                continue
+            value, old = decode_argument(tree, int), vars(layer).get(name)
+            if ours.is_custom:
+                is_plain = not is_device(old)
+            else:
+                is_plain = isinstance(old, int | float) and isinstance(value, int | float)
+            if is_plain:
+                setattr(layer, name, value)
 
 
 def _decode(tree: object) -> object:

@@ -13,10 +13,12 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.comm import watchdog
+from mpidl.errors import ConfigError
 from mpidl.observe.metrics import read_metrics
 from mpidl.train.observers.events import Observer
 from tests.ranks.counts import on_ranks
 from tests.support.checkpoints.files import read_own
+from tests.support.raising import raises
 from tests.support.training.resume import (
     EPOCH,
     STOP,
@@ -303,8 +305,16 @@ def test_residuals_of_bucket_sizes_that_were_tried_are_forgotten(
     assert {name.partition(":")[2] for name in strategy.state().own if "residual" in name} == names
 
 
-def test_another_order_of_the_data_within_an_epoch_is_said(context: Any, folder: Path) -> None:
+def test_another_order_of_the_data_within_an_epoch_needs_consent(
+    context: Any, folder: Path
+) -> None:
     for stop, wanted in ((STOP, True), (EPOCH, False)):
         train(context, folder, "allreduce", "order", train_max_steps=stop)
-        said = train(context, folder, "allreduce", "order", resume=True, data_shuffle=False)
+        changed = {"resume": True, "data_shuffle": False}
+        if wanted:
+            with raises(ConfigError, setting="data.shuffle"):
+                train(context, folder, "allreduce", "order", **changed)
+        said = train(
+            context, folder, "allreduce", "order", checkpoint_accept_changes=wanted, **changed
+        )
         assert any("data.shuffle changed" in text for text in said) == wanted

@@ -12,7 +12,7 @@ import pytest
 
 import mpidl
 from mpidl import checkpoint, fleet, nn, optim
-from mpidl.errors import ConfigError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.optim.schedules import LearningRate, Plateau
 from tests.support.raising import raises
 from tests.support.strategies.devices import fresh_gpus
@@ -126,14 +126,20 @@ def test_a_programs_save_keeps_the_values(read_log):
     with build() as optimizer:
         values = train(optimizer, after=lambda values: values.update(best=1, epoch=0))
         values["open"] = object()
+        with raises(ConfigError, match="open cannot be saved"):
+            optimizer.save("run")
+        del values["open"]
         optimizer.save(Path("run").absolute(), epoch=7)
-        assert "open cannot be saved" in read_log()
         assert train(optimizer, folder=None) == {}
     with build() as optimizer:
         assert optimizer.resume("run").values == {"epoch": 7}
         assert optimizer.loop_values == {"best": 1, "epoch": 7}
         optimizer.loop_values["best"] = 2
-        assert train(optimizer, seed=1) == {"best": 2, "epoch": 7}
+        with raises(CheckpointError, match="saved with seed=0"):
+            train(optimizer, seed=1)
+        optimizer.resume("run")
+        optimizer.loop_values["best"] = 2
+        assert train(optimizer, seed=1, accept_changes=True) == {"best": 2, "epoch": 7}
         assert read_log().count("saved with seed=0") == 1
         assert not optimizer.resume("new") and optimizer.loop_values == {}
         optimizer.resume("run")
@@ -200,7 +206,9 @@ def test_networks_resume_from_one_save(context, read_log):
     with build(kind=optim.SGD) as second, build(head=second) as first:
         assert first.resume("run").step == 8 and second.values().tobytes() == weights[1]
     with build() as second, build(tail=second) as first:
-        train(first, second)
+        with raises(CheckpointError, match="no network 'tail'"):
+            train(first, second)
+        train(first, second, accept_changes=True)
     log = read_log()
     assert "no network 'tail'" in log and "with the network 'head'" in log
 
@@ -232,14 +240,20 @@ def test_a_kill_at_any_renaming_leaves_one_save(target, monkeypatch):
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
-def test_an_optimizer_that_is_not_saved_gets_one_warning(is_plain, read_log):
+def test_an_optimizer_that_is_not_saved_stops_the_loop(is_plain):
+    def run(**arguments):
+        if is_plain:
+            train(first, epochs=2, after=lambda _: second.optimizer.step(0.0), **arguments)
+        else:
+            train(first, second, epochs=2, **arguments)
+
     with build() as first, build() as second:
-        for folder in (None, "run"):
-            if is_plain:
-                train(first, epochs=2, folder=folder, after=lambda _: second.optimizer.step(0.0))
-            else:
-                train(first, second, epochs=2, folder=folder)
-            assert read_log().count("others=") == bool(folder)
+        with pytest.raises(ConfigError, match=r'others=.*ignore=\["Adam"\]'):
+            run()
+        assert not list(Path().glob("run/*.h5")) and first.optimizer.count == (4 if is_plain else 2)
+        run(folder=None)
+        run(ignore=["Adam"])
+        assert first.resume("run").step == 8
 
 
 def test_invalid_networks_are_rejected_at_once():
@@ -252,7 +266,7 @@ def test_invalid_networks_are_rejected_at_once():
             build(head=second)
 
 
-def test_only_changed_data_get_a_warning(context, read_log):
+def test_only_changed_data_need_consent(context, read_log):
     with build() as optimizer:
         train(optimizer)
         with mpidl.data.ShardWriter("data", overwrite=True) as writer:
@@ -260,7 +274,9 @@ def test_only_changed_data_get_a_warning(context, read_log):
         train(optimizer)
         assert "warning" not in read_log()
         write_samples(factor=1.001)
-        train(optimizer)
+        with raises(CheckpointError, match="of 'y' differs"):
+            train(optimizer)
+        train(optimizer, accept_changes=True)
         assert read_log().count("of 'y' differs") == 1
 
 

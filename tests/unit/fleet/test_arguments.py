@@ -127,8 +127,9 @@ def test_the_request_of_one_rank_stops_all(route, cause, capfd):
 @pytest.mark.parametrize("has_stepped", [False, True])
 def test_a_request_that_no_step_passes_on_gets_one_warning(has_stepped, monkeypatch, capfd):
     def run(context):
+        optimizer = build()
         if has_stepped:
-            build().step(0.1, count=1)
+            optimizer.step(0.1, count=1)
         counts = []
         for clock.seconds in (1, 2, 20, 30):
             assert not fleet.should_stop(after=0)

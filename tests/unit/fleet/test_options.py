@@ -15,7 +15,7 @@ from mpidl.data.schema.field import Statistics
 from mpidl.errors import ConfigError
 from mpidl.files import outages
 from mpidl.fleet import epochs, ranks, saving
-from mpidl.fleet.values import LoopSamples, LoopValues, pack_loop_values
+from mpidl.fleet.values import LoopSamples, LoopValues, StoredLoop, pack_loop_values
 from mpidl.models import build_layers
 from mpidl.sync import AllReduce
 from mpidl.task.spec import FieldSpec, InputSpec, TargetSpec
@@ -392,14 +392,13 @@ def test_a_loop_that_was_left_does_not_detach_the_next_one():
     assert run_program((0,), run) == [[(0.1, 1), (0.1, 2)]]
 
 
-def test_statistics_from_another_number_of_samples_prove_no_change(capfd):
+def test_statistics_from_another_number_of_samples_prove_no_change():
     def run(context):
         loop = build()._loop_state
         for sampled in 100, None:
             saved = LoopSamples({}, {"x": Statistics.with_checksum(0.0, 1.0)}, sampled)
             now = LoopSamples({}, {"x": Statistics.with_checksum(0.1, 1.0)})
-            loop._check_statistics(saved, now, "a.h5")
-            assert ("has changed" in capfd.readouterr().err) == (not sampled)
+            assert bool(loop._compare_samples(StoredLoop(saved), now, "a.h5")) == (not sampled)
 
     run_program((0,), run)
 

@@ -1,10 +1,10 @@
-"""A loop warns of values that a resume detaches, and of networks that start equal."""
+"""A resume fills the program's own values, and a loop warns of networks that start equal."""
 
 import numpy as np
 import pytest
 
 from mpidl import data, fleet, nn, optim
-from mpidl.fleet.values import replace_values
+from mpidl.fleet.values import restore_values
 
 
 @pytest.fixture
@@ -22,17 +22,19 @@ def make(context, tmp_path, monkeypatch):
     return make_optimizer
 
 
-def test_only_values_that_the_program_holds_are_detached():
-    array, history, viewed, inner = np.zeros(2), [], np.zeros(4), []
-    values = {"array": array, "list": history, "view": viewed[:2], "nested": {"a": (inner,)}}
-    held = list(values)
-    values |= {"number": 1.0, "new": [[], np.zeros(2)], "reshaped": np.zeros(4).reshape(2, 2)}
-    assert replace_values(values, dict.fromkeys([*values, "added"], 7)) == held
-    assert set(values.values()) == {7}
+def test_values_are_restored_in_place():
+    history, viewed, inner, shared, weights = [0], np.zeros(4), [], np.zeros(1), np.zeros(3)
+    values = {"list": history, "view": viewed[:2], "nested": {"a": (inner,), "b": 0}}
+    values |= {"first": shared, "second": shared, "best": weights[:1], "grown": np.zeros(0)}
+    saved = {"list": [1, 2], "view": np.ones(2), "nested": {"a": ([3],)}, "added": 4}
+    saved |= {name: np.full(1, 5.0 + n) for n, name in enumerate(list(values)[3:])}
+    restore_values(values, saved, [weights])
+    np.testing.assert_equal(values, saved)
+    assert (history, list(viewed), inner) == ([1, 2], [1, 1, 0, 0], [3]) and not weights.any()
 
 
 @pytest.mark.parametrize("resumes_first", [False, True])
-def test_a_resume_warns_if_it_detaches_an_array(resumes_first, make, capsys):
+def test_a_resume_keeps_the_programs_array(resumes_first, make):
     with data.ShardWriter("data") as writer:
         writer.append(x=np.ones((4, 1)))
     for epochs in (1, 2):
@@ -44,8 +46,7 @@ def test_a_resume_warns_if_it_detaches_an_array(resumes_first, make, capsys):
                 for _ in epoch:
                     totals += 1
                     optimizer.step(0.1, count=0)
-    assert totals == 1 + resumes_first
-    assert capsys.readouterr().err.count("['totals']") == (not resumes_first)
+    assert totals == 2
 
 
 @pytest.mark.parametrize("seed", [None, 0, 1])

@@ -176,7 +176,7 @@ def test_a_suspension_is_not_running_time(monkeypatch):
         ({}, 10),
         ({"checkpoint": {"every_minutes": 0}}, 0),
         ({"sync": {"strategy": "local_sgd"}}, 10),
-        ({"sync": {"strategy": "hogwild"}}, None),
+        ({"sync": {"strategy": "hogwild"}}, 10),
     ],
 )
 def test_a_run_saves_by_the_clock(settings, minutes):

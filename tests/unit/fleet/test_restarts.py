@@ -1,0 +1,122 @@
+"""A loop continues only its own experiment, and stops if a restart would lose its state."""
+
+import itertools
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from mpidl import fleet, nn
+from mpidl.errors import CheckpointError, ConfigError
+from mpidl.fleet import stopping
+from mpidl.launch import identity
+from tests.support.raising import raises
+from tests.support.strategies.small_loops import build, finish_loop, in_data_folder  # noqa: F401
+from tests.support.thread_programs import run_program
+
+
+class Counting(nn.Layer):
+    """The identity, with one counter that can be saved and one that cannot."""
+
+    kind = "counting"
+
+    def __init__(self):
+        super().__init__()
+        self.passes = 0
+        self.totals = np.zeros(1)
+        self.counter = itertools.count()
+
+    def output_shape(self, shape):
+        return shape
+
+    def forward(self, x, train):
+        return x, lambda gradient: gradient
+
+
+def run_loop(optimizer, epochs, in_step=lambda: None, **options):
+    for epoch in optimizer.iterate_epochs("data", 1, epochs=epochs, folder="run", **options):
+        for _ in epoch:
+            in_step()
+            optimizer.step(0.1, count=0)
+
+
+def test_another_model_stops_unless_the_same_job_restarts(monkeypatch):
+    def run(context):
+        with build(layers=[nn.ReLU()]) as optimizer:
+            finish_loop(optimizer, "run")
+        files = sorted(Path("run").glob("*.h5"))
+        with build() as optimizer:
+            with raises(CheckpointError, match="another model"):
+                finish_loop(optimizer, "run", epochs=4)
+            assert sorted(Path("run").glob("*.h5")) == files
+            monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+            identity._command = None
+            identity._recorded.clear()
+            finish_loop(optimizer, "run", epochs=2)
+            assert optimizer.resume("run").step == 4
+
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(identity, "_command", None)
+    run_program((0,), run)
+
+
+def test_the_edits_that_a_loop_makes_to_its_layers_are_restored():
+    def run(context):
+        for epochs in 1, 2, 3:
+            dropout, counting = nn.Dropout(0.5), Counting()
+
+            def edit(dropout=dropout, counting=counting):
+                dropout.rate /= 2
+                counting.passes += 1
+                counting.totals += 2
+
+            with build(layers=[dropout, counting]) as optimizer:
+                run_loop(optimizer, epochs, edit)
+        assert (dropout.rate, counting.passes, counting.totals) == (0.5**19, 18, 36)
+
+    run_program((0,), run)
+
+
+def test_state_that_cannot_be_saved_stops_all_ranks():
+    def run(context):
+        def count():
+            steps.append(next(layer.counter) if context.rank else 0)
+
+        steps = []
+        with build(layers=[layer := Counting()]) as optimizer:
+            name = f"{layer.name}.counter"
+            with pytest.raises(ConfigError, match=rf'ignore=\["{name}"\]'):
+                for epoch in optimizer.iterate_epochs("data", 2, epochs=1, folder="run"):
+                    for _ in epoch:
+                        count()
+                        optimizer.step(0.1, count=1)
+            assert len(steps) == 2
+
+    run_program((0, 0), run)
+
+
+def test_a_value_that_cannot_be_saved_stops_before_the_first_step():
+    def run(context):
+        with build(layers=[layer := Counting()]) as optimizer:
+            optimizer.loop_values["log"] = object()
+            with pytest.raises(ConfigError, match=r'ignore=\["log"\]'):
+                run_loop(optimizer, 1, pytest.fail)
+            optimizer.loop_values["log"] = object()
+            run_loop(optimizer, 1, layer.counter.__next__, ignore=["log", f"{layer.name}.counter"])
+            assert optimizer.resume("run").step == 6
+
+    run_program((0,), run)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_stop_is_not_ignored_without_an_optimizer(ranks, monkeypatch):
+    def run(context):
+        fleet.should_stop(after=0)
+        if ranks == 1:
+            assert fleet.should_stop()
+        else:
+            with pytest.raises(ConfigError, match="comm=comm"):
+                fleet.should_stop()
+
+    monkeypatch.setattr(stopping, "UNANSWERED_SECONDS", 0)
+    run_program((0,) * ranks, run)
