@@ -59,7 +59,8 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     _keep_private(folder, existing)
     patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS, PROVISIONAL)
     old = (path for pattern in patterns for path in folder.glob(pattern))
-    results = (output / name for name in (METRICS, *RESULT_FILES))
+    results = [output / name for name in (METRICS, *RESULT_FILES) if (output / name).exists()]
+    _keep_private(output, results)
     for path in (*existing, *old, *results):
         path.unlink(missing_ok=True)
     if existing:  # a new run, also for the trackers
@@ -71,11 +72,11 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     folder.mkdir(parents=True, exist_ok=True)
 
 
-def _keep_private(folder: Path, checkpoints: list[Path]) -> None:
-    """Close a folder to those who could not read its checkpoints, since new files replace them."""
+def _keep_private(folder: Path, files: list[Path]) -> None:
+    """Close a folder to those who could not read the files that a new run writes again."""
     for readable, access in (stat.S_IRGRP, stat.S_IRWXG), (stat.S_IROTH, stat.S_IRWXO):
         with suppress(PermissionError, FileNotFoundError):
-            if not all(path.stat().st_mode & readable for path in checkpoints):
+            if not all(path.stat().st_mode & readable for path in files):
                 folder.chmod(folder.stat().st_mode & ~access)
 
 

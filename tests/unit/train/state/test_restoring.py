@@ -92,7 +92,8 @@ def test_the_position_and_the_order_come_from_the_checkpoint(saved):
     assert ckpt.read_checkpoint(ckpt.checkpoint_path(FOLDER, 9)).meta.origins[0] == meta.origins[0]
     for step in (7, 6):
         with prepared(
-            "data.order=lanes", resume_from=ckpt.checkpoint_path(FOLDER, step)
+            f"data.order=lanes checkpoint.accept_changes={str(step == 7).lower()}",
+            resume_from=ckpt.checkpoint_path(FOLDER, step),
         ) as trainer:
             assert trainer.parts.feed.sampler.order == "lanes" and list_steps()[-1] == step
             assert ("twice" in trainer.said) == (step == 7) and "epsilon" not in trainer.said
@@ -108,7 +109,7 @@ def test_a_resumed_run_keeps_its_windows(read_bytes, window, monkeypatch):
         f"{settings} data.order=lanes data.read_bytes={read_bytes}", overwrite=True
     ) as trainer:
         trainer.run()
-    for change, expected in [("", window), ("data.read_bytes=0", 1)]:
+    for change, expected in [("", window), ("data.read_bytes=0 checkpoint.accept_changes=true", 1)]:
         with prepared(f"{settings} {change}") as trainer:
             sampler = trainer.parts.feed.sampler
             assert (sampler.window, sampler.order) == (expected, "lanes")
