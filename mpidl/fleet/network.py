@@ -83,12 +83,14 @@ class LoopPosition:
         has_stepped: Whether any network has been updated in that step.
         requests_save: Whether this rank finds a checkpoint due.
         has_save_request: Whether any rank has done so, as summed with the gradients.
+        saved_step: The step at which the program itself has last saved to the loop's folder.
     """
 
     step: int = 0
     has_stepped: bool = False
     requests_save: bool = False
     has_save_request: bool = False
+    saved_step: int | None = None
 
     @property
     def reached(self) -> int:

@@ -47,13 +47,14 @@ class StoredLoop(msgspec.Struct, frozen=True):
     Attributes:
         is_manual: Whether `optimizer.save` has written it, instead of the loop.
         root_names: The values that differ between the ranks only because rank 0 has set them.
-        built_as: See `LoopValues`.
+        built_as: See `LoopValues`, also for `left_length`.
     """
 
     samples: LoopSamples
     is_manual: bool = False
     root_names: tuple[str, ...] = ()
     built_as: tuple[str, ...] = ()
+    left_length: int = 0
 
 
 @dataclass
@@ -68,6 +69,7 @@ class LoopValues:
             ranks last had the same.
         ignored: The argument `ignore` of the loop.
         built_as: The `checksum_network` of each network before the loop has changed its layers.
+        left_length: The total steps of the loop if `break` has ended it, and otherwise 0.
     """
 
     values: Values = field(default_factory=dict)
@@ -77,6 +79,7 @@ class LoopValues:
     per_rank: Collection[str] = ()
     inherited: dict[str, bytes] = field(default_factory=dict)
     ignored: Collection[str] = ()
+    left_length: int = 0
     built_as: tuple[str, ...] = ()
 
     def record_inherited(self, ops: Ops) -> None:

@@ -204,7 +204,7 @@ def test_a_loop_without_an_optimizer_stops(context, monkeypatch, capfd):
     monkeypatch.setattr(stopping.StopRequest, "install", lambda request: None)
     assert not any(fleet.should_stop(after=0) for _ in range(5))
     assert capfd.readouterr().err.count("comm=comm") == context.is_root
-    assert not fleet.should_stop(comm=context.comm)
+    assert not fleet.should_stop(after=float("inf"), comm=context.comm)
     assert fleet.should_stop(after=0 if context.rank == 1 else None, comm=context)
 
 

@@ -1,6 +1,7 @@
 """A loop continues only its own experiment, and stops if a restart would lose its state."""
 
 import itertools
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -75,6 +76,34 @@ def test_the_edits_that_a_loop_makes_to_its_layers_are_restored():
         assert (dropout.rate, counting.passes, counting.totals) == (0.5**19, 18, 36)
 
     run_program((0,), run)
+
+
+@pytest.mark.parametrize("exit_by", ["break", "own save", "error"])
+@pytest.mark.parametrize("strategy", ["allreduce", "hogwild"])
+def test_a_break_saves_its_epoch_and_ends_the_loop(exit_by, strategy):
+    def list_epochs(epochs, last=None):
+        numbers = []
+        optimizer = build()
+        for epoch in optimizer.iterate_epochs("data", 2, epochs=epochs, folder="run"):
+            for _ in epoch:
+                optimizer.step(0.1, count=1)
+            numbers.append(epoch.number)
+            if epoch.number == last:
+                if exit_by == "error":
+                    raise KeyError
+                if exit_by == "own save":
+                    optimizer.save("run", 6)
+                break
+        return numbers
+
+    def run(context):
+        fleet.init(strategy)
+        with suppress(KeyError):
+            list_epochs(3, last=1)
+        return build().resume("run").step, list_epochs(3), list_epochs(4)
+
+    expected = {"break": (6, [], [2, 3]), "own save": (6, [2], [3]), "error": (3, [1, 2], [3])}
+    assert run_program((0, 0), run) == [expected[exit_by]] * 2
 
 
 def test_state_that_cannot_be_saved_stops_all_ranks():
