@@ -234,6 +234,11 @@ COMMIT_STEPS = Variable(
     "optimizer steps between the checkpoints of `State.loop` and of the callbacks for Trainers; "
     "overrides `every_steps` unless it is 0",
 )
+ACCEPT_RESTART = Variable(
+    "MPIDL_ACCEPT_RESTART",
+    "0",
+    "1: a PyTorch script trains on although its restart has not restored all of its state",
+)
 RETRY_SECONDS = Variable(
     "MPIDL_RETRY_SECONDS",
     "120",

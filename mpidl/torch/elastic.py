@@ -6,10 +6,12 @@ submit` restarts it, possibly with another number of ranks. `run` then restores 
 
 from __future__ import annotations
 
+import atexit
 import functools
 import random
 import sys
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +21,7 @@ import torch
 
 from mpidl.comm import context as job
 from mpidl.errors import STOPPED, MpidlError
-from mpidl.files import write_file
+from mpidl.files import remove_tree, write_file
 from mpidl.fleet.stopping import should_stop, stops
 from mpidl.log import logger
 from mpidl.torch import ranks
@@ -30,8 +32,28 @@ from mpidl.torch.state import State as SavedState
 FOLDER = "elastic"  # default parent directory of the commits
 # Keys of a sampler's position. A state with "used" has another order, which its epoch keeps.
 _POSITION, _USED = "processed_num", "used"
-FINISHED = "finished"  # a file with the number of the last commit when `run` returned
-_writers: dict[Path, object] = {}  # folder -> the token of the last state that has committed there
+ENDED = "ended"  # an empty file in a default folder whose program has run to its end
+_created = Counter[tuple[Path, str]]()  # the states of each default folder and set of names
+_has_returned: dict[Path, bool] = {}  # on rank 0, for the latest `run` of each default folder
+
+
+@atexit.register
+def _mark_ended() -> None:
+    """Let the next program start anew, as in Horovod, unless this one was interrupted."""
+    is_interrupted = hasattr(sys, "last_value") or stops.requested or stops.agreed
+    if all(_has_returned.values()) and not is_interrupted:
+        for folder in filter(Path.is_dir, _has_returned):
+            with suppress(OSError, MpidlError):  # the next program then resumes, and logs that
+                write_file(folder / ENDED, b"")
+
+
+def _set_aside_if_ended(folder: Path) -> None:
+    if (folder / ENDED).exists():
+        aside = folder.with_name(f"{folder.name}.{ENDED}")
+        if aside.exists():
+            remove_tree(aside)
+        folder.rename(aside)
+        logger.notice(f"starting anew; the commits of the program that has ended are in {aside}")
 
 
 class State(SavedState):
@@ -40,7 +62,8 @@ class State(SavedState):
     Args:
         folder: Directory of the checkpoints. Defaults to `elastic/NAME`, where NAME is the script's
             name. If that directory belongs to a state with different keyword names, a checksum of
-            the names is appended to the path. Give each further state of a program its own folder.
+            the names is appended to the path. Further states with the same names, as in
+            cross-validation, get `elastic/NAME-2` and so on.
         keep: Number of commits to keep.
         values: The objects and values to save, as for `mpidl.torch.State`.
     """
@@ -48,18 +71,18 @@ class State(SavedState):
     def __init__(self, folder: str | Path | None = None, *, keep: int = 2, **values: Any) -> None:
         default = Path(FOLDER) / (Path(sys.argv[0]).stem or "python")
         self._names_digest = f"{zlib.crc32(' '.join(sorted(values)).encode()):08x}"
+        if not folder:
+            key = default.absolute(), self._names_digest
+            _created[key] += 1
+            if _created[key] > 1:
+                default = Path(f"{default}-{_created[key]}")
         self._default_folder = None if folder else default
-        self._writer_token = object()
+        self._last_path: Path | None = None
         super().__init__(folder or default, keep=keep, **values)
         self._resets: list[Callable[[], None]] = []
         self._committed: dict[str, Any] | None = None  # the plain values of the latest commit
         self._initial: Entries | None = None
         self._keep_initial()
-        if type(self).save is not State.save and type(self).commit is State.commit:
-            self._warn(
-                f"commit() does not call {type(self).__name__}.save, unlike in Horovod. To save "
-                "further state, pass an object with state_dict() and load_state_dict()"
-            )
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute. If it replaces a module, optimizer or sampler, save the new object."""
@@ -67,7 +90,7 @@ class State(SavedState):
         contents = vars(self).get("_contents")
         if contents is not None and contents.parts.get(name, value) is not value:
             given = contents.parts | contents.loaders | contents.values | {name: value}
-            self._contents = LoopContents(given, self._warn)
+            self._contents = LoopContents(given, self._warn, self._ignored)
             if self._committed is None:
                 self._keep_initial()
 
@@ -97,7 +120,10 @@ class State(SavedState):
 
     def commit(self, step: int | None = None) -> Path:
         """Save the state, then exit if the batch system has requested a stop."""
-        path = self._write_commit(step)
+        self._last_path = None
+        if type(self).save is not State.save:
+            self.save()
+        path = self._last_path or self._write_commit(step)
         self.check_host_updates()
         return path
 
@@ -106,22 +132,9 @@ class State(SavedState):
         self._write_commit(None)
 
     def _write_commit(self, step: int | None) -> Path:
-        path = super().commit(step)
-        self._warn_if_shared("replaces")
-        _writers[self._folder.absolute()] = self._writer_token
+        self._last_path = path = super().commit(step)
         self._note_commit()
         return path
-
-    def _warn_if_shared(self, action: str) -> bool:
-        """Warn, and return True, if another state of this process has written the last commit."""
-        if _writers.get(self._folder.absolute(), self._writer_token) is self._writer_token:
-            return False
-        self._warn(
-            f"this elastic state {action} the commits that another state of this program has "
-            f"written to {self._folder}. To keep them apart, as in Horovod, give each state its "
-            "own folder=..."
-        )
-        return True
 
     def restore(self) -> bool:
         """Load the last commit, and return whether a commit exists. Collective.
@@ -137,7 +150,7 @@ class State(SavedState):
 
     def _resume(self) -> bool:
         try:
-            has_commit = super().restore()
+            has_commit = self._restore_unless_ended()
         except OtherNamesError:
             if self._folder != self._default_folder:
                 raise
@@ -147,31 +160,21 @@ class State(SavedState):
                 f"uses {alternative}. To resume from those commits, give it the same names"
             )
             self._folder = alternative
-            has_commit = super().restore()
+            has_commit = self._restore_unless_ended()
         if has_commit:
-            if self._committed is None:
-                self._report_resume()
+            if self._committed is None and self._context.is_root:
+                logger.notice(
+                    f"the elastic state resumes from commit {self._commits} in {self._folder}. To "
+                    "start over, delete that folder, or pass another folder=..."
+                )
             self._note_commit()
         return has_commit
 
-    def _report_resume(self) -> None:
-        """Log where a new state resumes, as a warning unless a job seems to be interrupted."""
-        is_shared = self._warn_if_shared("resumes from")
-        _writers[self._folder.absolute()] = self._writer_token
-        if is_shared or not self._context.is_root:
-            return
-        text = f"the elastic state resumes from commit {self._commits} in {self._folder}"
-        remedy = "To start over, delete that folder, or pass another folder=..."
-        with suppress(OSError):
-            if (self._folder / FINISHED).read_bytes() == b"%d" % self._commits:
-                self._warn(f"{text}, whose training has finished. {remedy}")
-                return
-        logger.notice(f"{text}. {remedy}")
-
-    def _note_finished(self) -> None:
-        if self._default_folder and self._committed is not None and self._folder.is_dir():
-            with suppress(OSError, MpidlError):  # the file only selects a later message
-                write_file(self._folder / FINISHED, b"%d" % self._commits)
+    def _restore_unless_ended(self) -> bool:
+        if self._default_folder:
+            set_aside = functools.partial(_set_aside_if_ended, self._folder)
+            self._context.on_root(set_aside, f"looking into {self._folder}")
+        return super().restore()
 
     def check_host_updates(self) -> None:
         """Exit with `STOPPED` if any rank has received a stop request. Collective."""
@@ -224,10 +227,11 @@ def run(function: Callable[..., Any]) -> Callable[..., Any]:
     def start(state: State, *args: Any, **options: Any) -> Any:
         ranks.init()
         state.sync()
-        is_root = ranks.rank() == 0  # the function may call `shutdown`
+        is_default = isinstance(state, State) and state._default_folder is not None
+        folders = [state._folder.absolute()] if is_default and ranks.rank() == 0 else []
+        _has_returned.update(dict.fromkeys(folders, False))
         result = function(state, *args, **options)
-        if is_root and isinstance(state, State):
-            state._note_finished()
+        _has_returned.update(dict.fromkeys(folders, True))
         return result
 
     return start

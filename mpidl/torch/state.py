@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import Any, TypeVar
 
 import torch
@@ -22,6 +23,7 @@ from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm import context as job
 from mpidl.comm import objects
 from mpidl.comm.context import Context
+from mpidl.environment import ACCEPT_RESTART
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.files.outages import (
     declare_job,
@@ -29,15 +31,16 @@ from mpidl.files.outages import (
 from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
 from mpidl.launch.observer import observed_step
+from mpidl.launch.verify.history import FingerprintHistory
 from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.gradients.exchange import exchanges_of
-from mpidl.torch.resume import exchanges, files, sources
-from mpidl.torch.resume.contents import LoopContents
+from mpidl.torch.resume import exchanges, files, frames, script, sources
+from mpidl.torch.resume.contents import LoopContents, explain_unsavable
 from mpidl.torch.resume.edits import OptimizerEdits
 from mpidl.torch.resume.group import gloo_context, is_first_rank, loop_context
-from mpidl.torch.resume.loaders import LoaderStates
+from mpidl.torch.resume.loaders import LoaderStates, reject_persistent_workers
 from mpidl.torch.resume.loop import LoopAction, ResumableLoop
 from mpidl.torch.resume.position import EpochPosition, Epochs, SizedIterator
 from mpidl.torch.resume.variables import LoopVariables
@@ -90,6 +93,8 @@ class State:
     - accumulated gradients, and the state of gradient compressors and strategies
     - the shards of FSDP2, and the state of the loaders of `use_all_ranks` and `resumable`
     - the global random generators of PyTorch, NumPy and `random`, and those in the given objects
+      and in the script's variables
+    - the variables that `loop` and `iterate` change, and attributes that are added to this object
 
     `loop` restores, commits and stops a script. Without it, call `restore` and `commit`; signals
     are then left as they are.
@@ -104,6 +109,8 @@ class State:
     Args:
         folder: Directory of the checkpoint files.
         keep: Number of files to keep; 0 keeps all.
+        ignore: Names of variables and attributes, such as "counter" or "model.cache", whose changes
+            a restart may lose. Without it, changing state that cannot be saved is an error.
         parts: Objects with `state_dict` and `load_state_dict`, data loaders, random generators and
             plain values. Each becomes an attribute of this object.
 
@@ -121,12 +128,23 @@ class State:
         (True, 2)
     """
 
-    def __init__(self, folder: str | Path, *, keep: int = 3, **parts: Any) -> None:
+    def __init__(
+        self, folder: str | Path, *, keep: int = 3, ignore: Collection[str] = (), **parts: Any
+    ) -> None:
         self._folder, self._keep = Path(folder), keep
         self._writer = CommitWriter()
         declare_job(self._writer, lambda: stops.requested)
         self._warn = partial(_warn_once, set())
-        self._contents = LoopContents(parts, self._warn)
+        self._ignored = frozenset([ignore] if isinstance(ignore, str) else ignore)
+        self._contents = LoopContents(parts, self._warn, self._ignored)
+        self._contents.require_savable()
+        reject_persistent_workers(self._contents.loaders, self._ignored)
+        self._script = script.ScriptState(self._ignored, self._warn)
+        self._generator_states: Callable[[dict[str, Any]], dict[str, Any]] = dict  # for this rank
+        self._saved_generators: dict[str, Any] = {}
+        self._checked: set[bool] = set()  # whether the loop was within an item at each check
+        self._needs_start = True  # whether the next item may commit between its batches
+        self._lacks_progress = False  # the checkpoint has trained, but not in `loop`
         self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()
         self._loaders = LoaderStates(self._warn)
         self._loop: ResumableLoop | None = None
@@ -139,7 +157,7 @@ class State:
         self._nan_watch = NanWatch(self._contents.named_parameters())
         self._lock = lock = LoopLock()
         optimizers = {name: parts[name] for name in self._contents.optimizers}
-        self._edits = OptimizerEdits(optimizers, self._warn)
+        self._edits = OptimizerEdits(optimizers)
         for optimizer in optimizers.values():
             optimizer.register_step_pre_hook(lambda *_: lock.before_step())
         for name, part in parts.items():
@@ -151,8 +169,11 @@ class State:
 
     def _generators(self) -> Generators:
         contents = self._contents
-        values = {name: vars(self)[name] for name in contents.values}
-        return sources.find(values | contents.parts | contents.loaders)
+        given = sources.find(self._values() | contents.parts | contents.loaders)
+        return self._script.generators | given
+
+    def _values(self) -> dict[str, Any]:
+        return {name: vars(self)[name] for name in self._contents.values}
 
     def loop(
         self,
@@ -165,26 +186,32 @@ class State:
     ) -> Iterator[T]:
         """Restore the state, and yield the epochs or steps that are not finished. Collective.
 
-        Commits are written periodically, in the background, and after the last item. From this
-        call on, SIGUSR1, SIGTERM and Ctrl-C make all ranks commit and exit with the status
-        `STOPPED`. Both happen between two items, or between two batches of `iterate` if an
+        Commits are written periodically, in the background, after the last item and at a `break`.
+        From this call on, SIGUSR1, SIGTERM and Ctrl-C make all ranks commit and exit with the
+        status `STOPPED`. Both happen between two items, or between two batches of `iterate` if an
         optimizer has just stepped.
 
-            for epoch in state.loop(range(epochs), variables=lambda: best_loss):
+        The loop also saves the caller's local and global variables that it changes: plain values,
+        modules, optimizers, schedulers, generators, and such attributes of the script's objects.
+
+            best_loss = float("inf")
+            for epoch in state.loop(range(epochs)):
                 for x, y in state.iterate(loader):
                     train_step(x, y)
+                best_loss = min(best_loss, validate())
 
         Args:
             items: The range of the outermost loop, or another iterable that is the same in
                 every run.
-            variables: A lambda that lists further local variables, global variables and attributes
-                to save. They are assigned their saved values.
+            variables: A lambda that lists further variables and attributes to save, such as
+                those of another function. They are assigned their saved values.
             every_minutes: Interval between commits; 0 for none.
             every_steps: Interval between commits in optimizer steps; 0 for none.
             after: Also stop this many seconds after the program started.
 
         Raises:
             ConfigError: This State has had a loop before.
+            CheckpointError: On all ranks, if the loop changes state that cannot be saved.
         """
         if self._loop is not None:
             remedy = "use state.iterate for the batches, and another State for a later loop"
@@ -202,33 +229,79 @@ class State:
             note_resume(loop.steps)
             if self._context.is_root:
                 logger.notice(f"resuming from {self._folder} after step {loop.steps}")
-        elif self._has_checkpoint:
-            self._warn("the checkpoint was written without state.loop, so no item is skipped")
-        items, self._loop = loop.remaining(items), loop
-        return SizedIterator(self._run(loop, items), items)
+        else:
+            self._require_untrained(items)
+        remaining = loop.remaining(items)
+        self._loop = loop
+        if loop.is_over and self._context.is_root:
+            logger.notice("an earlier job has left the loop; to train on, change its range")
+        return SizedIterator(self._run(loop, remaining, items), remaining)
 
-    def _run(self, loop: ResumableLoop, items: Iterable[T]) -> Iterator[T]:
+    def _require_untrained(self, items: object) -> None:
+        """Raise if a checkpoint has trained, but does not record which items are finished."""
+        skips_items = isinstance(items, range) and items.start > 1
+        if self._lacks_progress and not skips_items and ACCEPT_RESTART.value != "1":
+            raise CheckpointError(
+                "was written without state.loop, so the finished items would be trained again",
+                file=self._folder,
+                remedy="use another folder; or begin the range at the first unfinished item, and "
+                f"set {ACCEPT_RESTART.name}=1 for this job",
+                agreed=True,
+            )
+
+    def _run(self, loop: ResumableLoop, items: Iterable[T], source: object) -> Iterator[T]:
         try:
-            yield from loop.run(items, self._after_item)
+            with self._context.fail_together("restoring the variables of the loop"):
+                self._open_loop(frames.script_frame(), loop, source)
+            try:
+                yield from loop.run(items, self._before_item, self._after_item)
+            except GeneratorExit:
+                loop.has_break = self._script.is_breaking()
+                self._finish_early(loop)
         finally:
-            # After `break` or an exception, Python would ignore an error that is raised here.
+            self._script.close_loop()
             self._writer.join()
-            if self._writer.error is not None:
-                self._warn(str(self._writer.error))
+
+    def _open_loop(self, frame: FrameType, loop: ResumableLoop, source: object) -> None:
+        self._find_generators(frame)
+        saved = self._values() | self._generators()
+        start = self._script.open_loop(frame, self._contents, saved, source, loop.variables.names)
+        reject_persistent_workers(self._script.loaders(), self._ignored)
+        sources.load(self._generators(), self._generator_states(start))
+
+    def _find_generators(self, frame: FrameType) -> None:
+        """Add the generators in the script's variables, and restore those that are new."""
+        new = self._script.find_generators(frame, self._generators())
+        sources.load(new, self._saved_generators)
+
+    def _finish_early(self, loop: ResumableLoop) -> None:
+        """Commit after `break`. Python would ignore an error that is raised here."""
+        try:
+            if loop.has_break:
+                self._after_item(is_last=True)
+            self._writer.wait()
+        except Exception as error:
+            self._writer.defer(error)
 
     def _variables(self, naming: Callable[[], Any] | None) -> LoopVariables:
         variables = LoopVariables(naming)
         for name, value in variables.capture().items():
             if not codec.can_encode(value):
-                self._warn(
-                    f"{name} holds an object that State cannot save, so commit() will fail. List "
-                    "its attributes instead, or pass it to State if it has state_dict()"
-                )
+                codec.encode_parts(value, name)  # its error locates the object
         return variables
 
+    def _before_item(self) -> None:
+        if self._needs_start:
+            with self._context.fail_together("saving the state of the loop"):
+                self._script.begin_item(self._generators(), self._contents.sharded_tensors())
+
     def _after_item(self, is_last: bool) -> None:
+        assert self._loop is not None
         self._epochs.restored = None
+        self._script.end_item()
+        self._needs_start = True in self._checked or self._loop.iterations > 0
         if is_last:
+            self._loop.leave(self._context)
             self.commit()
         else:
             self._commit_if_due()
@@ -237,7 +310,12 @@ class State:
         if self._loop is None or (self._loop.is_in_item and self._loop.iterations != 1):
             return
         # A commit begins by raising the error of the previous one.
-        action = self._loop.agree(self._context, is_due=self._writer.error is not None)
+        has_error = self._writer.error is not None or self._verification.has_failed
+        action = self._loop.agree(self._context, is_due=has_error)
+        if action == LoopAction.CONTINUE and self._loop.is_in_item not in self._checked:
+            self._checked.add(self._loop.is_in_item)
+            with self._context.fail_together("saving the state of the loop"):
+                self._script.check(self._contents)
         if action == LoopAction.COMMIT:
             # A subclass that extends `commit` may use the file at once.
             self._is_periodic = type(self).commit is State.commit
@@ -265,7 +343,8 @@ class State:
         only. The result has the loader's length.
 
         Args:
-            variables: As for `loop`, the variables that belong to the epoch, such as sums.
+            variables: As for `loop`. The caller's variables that the epoch changes, such as sums,
+                are saved without it.
         """
         pairs = self._enumerate(loader, self._variables(variables))
         return SizedIterator((batch for _, batch in pairs), loader)
@@ -285,8 +364,23 @@ class State:
                 # The start of the epoch has run twice, and may have stepped a scheduler.
                 self._load_newest()
                 loop.restore(self._saved_loop)
+                self._script.resume_item()
         between = self._commit_if_due if loop is not None else lambda: None
-        yield from self._epochs.iterate(loader, self._generators, variables, between)
+        iterate = partial(self._epochs.iterate, loader, self._generators, variables, between)
+        is_first = self._epochs.current is None if loop is None else loop.iterations == 1
+        if not is_first:
+            yield from iterate()
+            return
+        if loop is None:
+            reject_persistent_workers({"loader": loader}, self._ignored)
+        saved = self._values() | self._generators()
+        scope = self._script.open_epoch(
+            frames.script_frame(), self._contents, saved, loader, variables.names
+        )
+        try:
+            yield from iterate(self._script.resume_epoch)
+        finally:
+            self._script.close_epoch(scope)
 
     def commit(self, step: int | None = None) -> Path:
         """Write a checkpoint file and return its path. Collective.
@@ -307,6 +401,7 @@ class State:
             return self._stop_path  # in a `finally` block, the position is no longer known
         self._require_position()
         self._writer.wait()
+        self._script.watch_attributes(self, frames.script_frame(), self._contents, is_late=True)
         number = self._commits + 1 if step is None else step
         self._lock.before_save(self._folder, number, context)
         with saving_with_fingerprint():
@@ -342,20 +437,26 @@ class State:
                 exchange.refresh()
                 exchange.check_consistency()
         with context.fail_together("saving the state of the loop"):
+            self._verification.require_restored()
             shards = self._contents.sharded_tensors()
             entries = self._contents.capture(vars(self), shards)
+            position = None if loop and loop.is_left else self._epochs.capture()
+            entries |= self._script.capture(shards, is_in_epoch=position is not None)
+            has_optimizer = bool(self._contents.optimizers) or self._script.has_optimizer
             by_path = self._generators()
             trees = {
                 GENERATORS: generators.capture(by_path),
                 EXCHANGES: exchanges.capture(active),
-                POSITION: self._epochs.capture(),
+                POSITION: position,
                 LOADERS: self._loaders.capture(self._contents.loaders.values()),
                 LOOP: self._saved_loop if loop is None else loop.capture(),
-                OPTIMIZER_VALUES: self._edits.original,
-                FINGERPRINT: self._verification.capture(context.rank, checksums),
+                OPTIMIZER_VALUES: self._edits.given,
+                FINGERPRINT: self._verification.capture(
+                    context.rank, checksums, has_optimizer=has_optimizer
+                ),
             }
             entries |= {name: codec.encode_parts(tree, name) for name, tree in trees.items()}
-            self._warn_of_omissions(by_path)
+            self._check_omissions(by_path)
         table, arrays = shards.gather(context)
         entries[SHARDS] = codec.encode_parts(table, SHARDS)
         return files.select_share(number, entries, arrays, context, checksums)
@@ -369,7 +470,8 @@ class State:
                 where="State.commit",
                 remedy="remove the call; with every_steps=1, the loop commits after every item",
             )
-        if loop and loop.is_left and (self._stop_path or sys.exception() is not None):
+        is_interrupted = loop is not None and loop.is_left and not loop.has_break
+        if is_interrupted and (self._stop_path or sys.exception() is not None):
             raise ConfigError(
                 "cannot commit after an exception in state.loop: a restart would skip the rest of "
                 "the interrupted item",
@@ -377,22 +479,13 @@ class State:
                 remedy="move the call out of the except or finally block",
             )
 
-    def _warn_of_omissions(self, by_path: Generators) -> None:
-        contents = self._contents
-        if names := self._unsaved.advanced(by_path):
-            self._warn(
-                f"the loop draws random numbers from {list_names(names)}, which State does not "
-                f"save. To resume exactly, pass it: State(..., {names[0]}={names[0]})"
-            )
+    def _check_omissions(self, by_path: Generators) -> None:
         current = self._epochs.current
-        loaders = contents.loaders | ({"the loader": current.loader} if current else {})
+        if self._loop is None and current is None:
+            for name in sorted(set(self._unsaved.advanced(by_path)) - self._ignored):
+                raise explain_unsavable(name, "a generator that restore() has not seen")
+        loaders = self._contents.loaders | ({"the loader": current.loader} if current else {})
         self._loaders.warn_of_omissions(loaders, is_iterating=current is not None)
-        given = contents.parts | contents.loaders | contents.values
-        if names := [name for name in vars(self) if name not in given and name[0] != "_"]:
-            self._warn(
-                f"State does not save its attribute {list_names(names)}. To save it, pass an "
-                f"initial value: State(..., {names[0]}=None)"
-            )
 
     def restore(self) -> bool:
         """Load the newest intact checkpoint, and return whether one exists. Collective.
@@ -406,6 +499,10 @@ class State:
         loops.require_permission("train", context)
         self._lock.before_restore(folder, context, will_save=True)
         exists = context.on_root(partial(loops.can_restore, folder), f"looking into {folder}", bool)
+        if self._has_checkpoint is None:
+            frame = frames.script_frame()
+            self._find_generators(frame)
+            self._script.watch_attributes(self, frame, self._contents)
         if exists:
             self._load_newest()
         self._unsaved.advanced(self._generators())
@@ -434,8 +531,11 @@ class State:
                 self._load_version_1(first, local if snapshot.meta.ranks == context.size else first)
             exchanges.restart(exchanges_of(self._contents.parameters()))
             self._loaders.restore(None)
+            self._lacks_progress = True
         else:
             self._load(first, local, path, snapshot)
+        if self._commits:  # this job has written the file
+            self._lacks_progress = False
         self._commits = snapshot.meta.step
 
     def _load_version_1(self, first: files.Arrays, local: files.Arrays) -> None:
@@ -462,11 +562,16 @@ class State:
             shards.fetch(table, snapshot, context)
         with context.fail_together(activity):
             self._contents.restore(entries, vars(self), shards, same_ranks=same_ranks)
-            self._edits.restore(_decode(entries, OPTIMIZER_VALUES))
+            has_edits = self._edits.restore(_decode(entries, OPTIMIZER_VALUES))
             self._saved_loop = _decode(stored.local or entries, LOOP)
+            self._script.load(stored.local or entries, shards, same_ranks=same_ranks)
+            fingerprint = _decode(entries, FINGERPRINT)
+            self._lacks_progress = not fingerprint or bool(
+                FingerprintHistory.decode(fingerprint).checkpoints
+            )
             if same_ranks or context.is_root:
                 steps = self._saved_loop["steps"] if self._saved_loop else 0
-                self._verification.expect(_decode(entries, FINGERPRINT), context.rank, steps)
+                self._verification.expect(fingerprint, context.rank, steps, has_edits=has_edits)
             loaders = _decode(stored.local or entries, LOADERS)
             self._loaders.restore(loaders)
         active = exchanges_of(self._contents.parameters())
@@ -481,6 +586,7 @@ class State:
                 )
             self._load_randomness(stored, shared)
         differing = [n for n in stored.differing if n not in _PER_RANK]
+        differing = [name for name in differing if not name.startswith(script.PREFIX)]
         if not same_ranks:
             lost = (
                 f"; all ranks continue with rank 0's {list_names(differing)}" if differing else ""
@@ -500,14 +606,16 @@ class State:
         return {path for path, digest in digests.items() if first.get(path) == digest}
 
     def _load_randomness(self, stored: files.Stored, shared: set[str]) -> None:
-        def for_this_rank(states: dict[str, Any]) -> dict[str, Any]:
-            if stored.local is not None:
-                return states
-            return sources.states_for_new_rank(states, shared, self._context.rank)
-
+        for_this_rank: Callable[[dict[str, Any]], dict[str, Any]] = dict
+        if stored.local is None:
+            rank = self._context.rank
+            for_this_rank = partial(sources.states_for_new_rank, shared=shared, rank=rank)
         entries = stored.local or stored.first
         states = for_this_rank(codec.decode_parts(entries[GENERATORS], GENERATORS))
-        if missing := sources.load(self._generators(), states):
+        self._generator_states = for_this_rank
+        self._saved_generators = states
+        missing = sources.load(self._generators(), states)
+        if missing := [path for path in missing if not path.startswith(script.PREFIX)]:
             self._warn(
                 f"did not restore the random generators {list_names(missing)}, which only the "
                 "file or only this program has. To resume exactly, create them before "

@@ -78,6 +78,7 @@ class CheckpointFingerprint(msgspec.Struct):
         at_next_step: The state that the next step found; empty if the job ended before.
         second_rate: A digest of the learning rate in the step after that one.
         samples: Only for a script's latest own checkpoints.
+        has_optimizer: Whether it is known to hold the state of an optimizer.
     """
 
     step: int
@@ -85,6 +86,7 @@ class CheckpointFingerprint(msgspec.Struct):
     at_next_step: Fingerprints = []
     second_rate: str = ""
     samples: SamplePosition | None = None
+    has_optimizer: bool = False
 
 
 class FingerprintHistory(msgspec.Struct):
@@ -243,6 +245,28 @@ def _compare_pair(
         ),
         SCHEDULE: judge(not is_behind, may_restart),
     }
+
+
+def is_failed_restore(
+    history: FingerprintHistory,
+    checkpoint: CheckpointFingerprint | None,
+    verdict: RestartVerdict,
+    *,
+    has_initial_weights: bool,
+) -> bool:
+    """Return whether a restart has lost state that its checkpoint holds.
+
+    A script that saves only its weights cannot restore its optimizer and its schedule.
+    """
+    if checkpoint is None:
+        return False
+    lost = {name for name, matches in verdict.parts.items() if matches is False}
+    if WEIGHTS in lost:
+        if verdict.step:  # without a later fingerprint, the script may have changed them itself
+            return has_initial_weights or bool(checkpoint.at_next_step)
+        # A job that was killed during its first save has nothing to restore.
+        return len(history.checkpoints) > 1 or bool(checkpoint.at_next_step)
+    return checkpoint.has_optimizer and bool(lost & {OPTIMIZER, RATE, SCHEDULE, ORDER, BEST_SCORES})
 
 
 def judge_restart(

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,12 +30,14 @@ from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.patches.imports import after_import
 from mpidl.patches.loaders import LoaderBatch, observe_loaders
 from mpidl.patches.replace import SAVE_OBJECT, SAVE_TENSORS, AttributePatch
+from mpidl.usercode.inspection import items_of
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 NAME = "fingerprints.json"
 POSITIONS = 4  # checkpoints whose sample position is kept
+MAX_ITEMS = 64  # of a saved container, that are searched for an optimizer
 EARLIER_RUNS = 20  # that are searched for the checkpoints of a script that is started again by hand
 _UNREADABLE = (OSError, MpidlError, *UNDECODABLE)
 _active: ScriptVerification | None = None
@@ -79,7 +82,7 @@ class ScriptVerification:
         self._copied_at: int | None = None  # the latest step with a call of `state_dict`
         self._samples = SampleVerifier(_report_samples, self.store)
         self._reads_batches = True
-        self.verifier.on_step = self._samples.note_step
+        self.verifier.on_step = self._after_step
         self.verifier.on_checkpoint = self._add_position
         with suppress(MpidlError):  # this version of PyTorch has other iterators
             observe_loaders(self._note_batch)
@@ -92,6 +95,10 @@ class ScriptVerification:
             self.verifier.expect(_read_history(run), step, restart)
         elif (earlier := _find_earlier_run(run)) is not None:
             self.verifier.expect(_read_history(earlier), 0, restart)
+
+    def _after_step(self) -> None:
+        self._samples.note_step()
+        self.verifier.require_restored()
 
     def _note_batch(self, batch: LoaderBatch) -> None:
         if self._reads_batches and os.getpid() == self._process:
@@ -143,6 +150,9 @@ class ScriptVerification:
                     with self.verifier.guarded():
                         if args and is_checkpoint(args[0]):
                             self.verifier.note_save()
+                        if args and self.verifier.is_saving and _holds_optimizer(args[0]):
+                            self.verifier.history.checkpoints[-1].has_optimizer = True
+                            self.store()
                 return original(*args, **options)
 
             patch.replace_permanently(write)
@@ -172,6 +182,14 @@ class ScriptVerification:
         """Report the sample order of a restart, if the job was too short to decide it."""
         if os.getpid() == self._process:
             self._samples.finish()
+
+
+def _holds_optimizer(value: object, depth: int = 3) -> bool:
+    """Return whether a saved value contains an optimizer's `state_dict`."""
+    if isinstance(value, dict) and "param_groups" in value:
+        return True
+    items = islice(items_of(value), MAX_ITEMS if depth else 0)
+    return any(_holds_optimizer(item, depth - 1) for _, item in items)
 
 
 def _report_samples(text: str, is_warning: bool) -> None:

@@ -6,8 +6,8 @@ save and another just before step 101, since a correct restart may reproduce eit
 restarted script loads only the model, its first step has the weights of these fingerprints but
 another optimizer state, and the verifier reports that this state was lost.
 
-All other steps only read a learning rate on the host. Nothing here communicates or raises an error.
-Import this module only after PyTorch.
+All other steps only read a learning rate on the host. Nothing here communicates, and only
+`require_restored` raises an error. Import this module only after PyTorch.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from msgspec.structs import replace
 from torch.optim import Optimizer
 
 from mpidl.accelerator.checksums import HostChecksums
+from mpidl.environment import ACCEPT_RESTART, TRIAL
+from mpidl.errors import CheckpointError
 from mpidl.launch.ending import summarize_failure
 from mpidl.launch.observer import report_finding
 from mpidl.launch.steps import StepCounter, count_callers, host_learning_rate, parameter_groups
@@ -37,6 +39,7 @@ from mpidl.launch.verify.history import (
     OptimizerFingerprint,
     RestartVerdict,
     find_checkpoint_of,
+    is_failed_restore,
     judge_restart,
     short_digest,
 )
@@ -162,6 +165,7 @@ class RestartVerifier:
         step: Number of optimizer steps, including those before a restart.
         rank: This process's rank. Ranks other than 0 report a verdict only if state was lost.
         expected: The restart that the next step verifies.
+        failure: The verdict of a restart that has lost state which its checkpoint holds.
         on_step: Called after each step.
         on_checkpoint: Called with each new checkpoint.
     """
@@ -173,6 +177,8 @@ class RestartVerifier:
         self.step = 0
         self.rank = 0
         self.expected: ExpectedRestart | None = None
+        self.failure: RestartVerdict | None = None
+        self._may_be_new_run = False
         self.on_step: Callable[[], None] = lambda: None
         self.on_checkpoint: Callable[[CheckpointFingerprint], None] = lambda checkpoint: None
         self._on_change = on_change
@@ -200,10 +206,20 @@ class RestartVerifier:
         self.history = history
         self.step = step
         self.expected = restart
+        self._may_be_new_run = restart.is_possible_only
         self._open = None
         self._start = None
         self._schedule = None
         self._tracked.last_steps.clear()
+
+    def require_restored(self) -> None:
+        """Raise CheckpointError if saving would replace a checkpoint that was not restored."""
+        if self.failure is not None:
+            raise CheckpointError(
+                f"stopped before saving over the checkpoint: {self.failure.describe()}",
+                remedy="make the script restore this state, or use another folder for a new run. "
+                f"To train on without the state, set {ACCEPT_RESTART.name}=1",
+            )
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
@@ -276,8 +292,9 @@ class RestartVerifier:
     def _watch_schedule(self, optimizer: Optimizer) -> None:
         if self._schedule is None:
             self._schedule = _ScheduleWatch(optimizer, self.history)
+        source = self._schedule.source
         if verdict := self._schedule.observe(optimizer, self.step, self._on_change):
-            self._report(verdict)
+            self._report(verdict, source)
 
     def _complete(self, checkpoint: CheckpointFingerprint) -> None:
         """Add the state before the next step, and note if the weights changed since the save."""
@@ -305,14 +322,29 @@ class RestartVerifier:
             self.step = verdict.step
         elif verdict.parts.get(WEIGHTS) is False:  # the script has started over
             self.step = 0
-        self._report(verdict)
+        checkpoint = source or next(reversed(history.checkpoints), None)
+        is_initial = bool(current) and current[0].weights == history.initial_weights
+        self._report(verdict, checkpoint, has_initial_weights=is_initial)
         restart.on_verdict(verdict.step, source)
         self._schedule = _ScheduleWatch(optimizer, history)
         if source is not None and verdict.parts.get(RATE) and SCHEDULE not in verdict.parts:
-            self._schedule.source = source  # the rate is restored, but its scheduler may not be
+            # The rate is restored, but its scheduler may not be.
+            self._schedule.source = source
         self._on_change()
 
-    def _report(self, verdict: RestartVerdict) -> None:
+    def _report(
+        self,
+        verdict: RestartVerdict,
+        checkpoint: CheckpointFingerprint | None,
+        *,
+        has_initial_weights: bool = False,
+    ) -> None:
+        # `mpidl check` needs the later steps to locate a fault.
+        may_continue = self._may_be_new_run or TRIAL.value or ACCEPT_RESTART.value == "1"
+        if not may_continue and is_failed_restore(
+            self.history, checkpoint, verdict, has_initial_weights=has_initial_weights
+        ):
+            self.failure = verdict
         if not self.rank:
             report_finding(verdict.describe(), is_warning=verdict.has_loss)
         elif verdict.has_loss:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -48,7 +48,7 @@ class OptimizerExtras:
         self._optimizer = optimizer
         self._used: list[tuple[weakref.ref[Any], int]] = []
         # A bound method would form a cycle, which delays releasing the folder's lock.
-        optimizer.register_step_post_hook(partial(_note_used_gradients, self._used))
+        self.hook = optimizer.register_step_post_hook(partial(_note_used_gradients, self._used))
 
     def capture(self, names: dict[int, str]) -> dict[str, Any]:
         """Return the parameter names of each group, the dtypes, and the gradients not yet applied.
@@ -102,18 +102,42 @@ class OtherNamesError(CheckpointError):
     """The names in a checkpoint differ from the keyword arguments given to `State`."""
 
 
+def explain_unsavable(name: str, what: str, owner: str = "State") -> CheckpointError:
+    """Return the error for state that training changes, and that a restart would lose."""
+    return CheckpointError(
+        f"training changes {name}, but {what} cannot be saved",
+        where="mpidl.torch",
+        remedy="keep this state in tensors, numbers or containers of them, and wrap a DataLoader "
+        "in mpidl.torch.resumable. If a restart may use the initial value, pass "
+        f'ignore=["{name}"] to {owner}',
+    )
+
+
+def require_saved(omitted: Iterable[str], ignored: Collection[str], owner: str = "State") -> None:
+    """Raise for the first attribute that `HiddenState` has omitted, unless it is exempt."""
+    for name in omitted:
+        if not any(f"{name}.".startswith(f"{each}.") for each in ignored):
+            raise explain_unsavable(name, "an iterator or a new object", owner)
+
+
 class LoopContents:
     """The objects and values that were given to a `State`.
+
+    Args:
+        ignored: The dotted names of attributes that may change although they cannot be saved.
 
     Attributes:
         parts: Objects with `state_dict` and `load_state_dict`, by name.
         loaders: Loaders, samplers and datasets without these methods; only their generators are
             saved.
         values: The initial values of the remaining arguments of `State`, by name.
+        modules: The PyTorch modules among `parts`.
         optimizers: The `OptimizerExtras` of each PyTorch optimizer among `parts`.
     """
 
-    def __init__(self, given: dict[str, Any], warn: Warn) -> None:
+    def __init__(
+        self, given: dict[str, Any], warn: Warn = lambda text: None, ignored: Collection[str] = ()
+    ) -> None:
         self.parts = {name: part for name, part in given.items() if _has_state(part)}
         self.loaders = {
             name: loader
@@ -135,25 +159,49 @@ class LoopContents:
             for name, value in self.values.items()
             if generators.kind_of(value) and not codec.can_encode(value, with_code=True)
         }
-        self._modules = self._parts_of(torch.nn.Module)
-        self._hidden = {name: HiddenState(module, name) for name, module in self._modules.items()}
+        self.modules = self._parts_of(torch.nn.Module)
+        self._hidden = {name: HiddenState(module, name) for name, module in self.modules.items()}
         self.optimizers = {
             name: OptimizerExtras(optimizer)
             for name, optimizer in self._parts_of(torch.optim.Optimizer).items()
             if private.has_step_hooks(optimizer)
         }
         initial = {name: attributes_of(self.values[name]) for name in self._custom_generators}
-        for name, part in self.parts.items():
-            with suppress(Exception):  # it may have no state yet; `commit` reports other failures
-                initial[name] = part.state_dict()
+        initial |= self._part_states()
         self._known = KnownCode([self.values, *initial.values()])
         self._warn = warn
+        self._ignored = ignored
+
+    def require_savable(self) -> None:
+        """Raise CheckpointError if a commit would fail because of an object or a value."""
         shards = self.sharded_tensors()
-        for name, tree in (self.values | initial).items():
-            if name in self._modules:  # the first forward pass creates lazy tensors
+        for name, tree in (self.values | self._part_states()).items():
+            if name in self.modules:  # the first forward pass creates lazy tensors
                 tree = {key: item for key, item in tree.items() if not is_lazy(item)}
-            if not codec.can_encode(shards.extract(tree, name), with_code=True):
-                warn(f"{name} holds an object that State cannot save, so commit() will fail")
+            tree = shards.extract(tree, name)
+            if name not in self._custom_generators and not codec.can_encode(tree, with_code=True):
+                codec.encode_parts(tree, name, self._known)  # its error locates the object
+
+    def require_attributes(self) -> None:
+        """Raise CheckpointError if training has changed an attribute that cannot be saved."""
+        for hidden in self._hidden.values():
+            require_saved(hidden.capture()[1], self._ignored)
+
+    def _part_states(self) -> dict[str, Any]:
+        states = {}
+        for name, part in self.parts.items():
+            with suppress(Exception):  # it may have no state yet; `commit` reports other failures
+                states[name] = part.state_dict()
+        return states
+
+    def summarize(self) -> list[Any]:
+        """Return values that differ between two calls if an object has changed."""
+        return [self._part_states(), [hidden.capture() for hidden in self._hidden.values()]]
+
+    def close(self) -> None:
+        """Remove the hooks from the optimizers."""
+        for extras in self.optimizers.values():
+            extras.hook.remove()
 
     def _parts_of(self, kind: type) -> dict[str, Any]:
         return {name: part for name, part in self.parts.items() if isinstance(part, kind)}
@@ -170,13 +218,13 @@ class LoopContents:
         """Return the parameters of all modules."""
         return {
             path: tensor
-            for name, module in self._modules.items()
+            for name, module in self.modules.items()
             for path, tensor in module.named_parameters(name)
         }
 
     def sharded_tensors(self) -> ShardedTensors:
         """Return an empty collection for the DTensors of a checkpoint."""
-        for module in (part for root in self._modules.values() for part in root.modules()):
+        for module in (part for root in self.modules.values() for part in root.modules()):
             if is_a(module, loaded("torch.distributed.fsdp", "FSDPModule")):
                 module.reshard()  # an evaluation leaves the root's parameters gathered
         return ShardedTensors(self.named_parameters())
@@ -204,12 +252,7 @@ class LoopContents:
             trees[name] = attributes_of(current[name])
         for name, hidden in self._hidden.items():
             trees[name + HIDDEN], omitted = hidden.capture()
-            if omitted:
-                self._warn(
-                    f"State cannot save {list_names(omitted)}: an iterator, or an object that was "
-                    "set after the State was created. If later steps depend on it, return its "
-                    "content from get_extra_state()"
-                )
+            require_saved(omitted, self._ignored)
         names = {id(tensor): name for name, tensor in self.named_parameters().items()}
         trees |= {name + EXTRAS: extras.capture(names) for name, extras in self.optimizers.items()}
         if shards is not None:
@@ -244,8 +287,8 @@ class LoopContents:
             return tree if shards is None else shards.insert(tree)
 
         # Modules come first: loading gives lazy parameters the shapes that optimizers need.
-        for name, part in (self._modules | self.parts).items():
-            if name in self._modules:
+        for name, part in (self.modules | self.parts).items():
+            if name in self.modules:
                 saved = decode(name, None)
                 module = _as_saved(part, saved)
                 if name + HIDDEN in entries:

@@ -1,68 +1,86 @@
-"""Names the optimizer values that a script has edited, but that its checkpoint overrides."""
+"""Applies the optimizer values that a script has edited since its checkpoint was written."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
+from typing import Any
 
 from torch.optim import Optimizer
+
+from mpidl.environment import ACCEPT_RESTART
+from mpidl.errors import ConfigError
 
 Values = dict[str, list[float]]  # a number, or a tuple such as `betas`, by its label
 
 
-def _read_values(name: str, optimizer: Optimizer) -> Values:
-    values = {}
+def _places(name: str, optimizer: Optimizer) -> Iterator[tuple[str, dict[str, Any], str]]:
+    """Yield the label, the parameter group and the key of each value."""
     for index, group in enumerate(optimizer.param_groups):
         owner = name if len(optimizer.param_groups) == 1 else f"{name}.param_groups[{index}]"
-        for key, value in group.items():
-            numbers = list(value) if isinstance(value, tuple) else [value]
-            if all(type(number) in (int, float, bool) for number in numbers):
-                values[f"{key} of {owner}"] = numbers
+        for key in group:
+            yield f"{key} of {owner}", group, key
+
+
+def _read_values(name: str, optimizer: Optimizer) -> Values:
+    values = {}
+    for label, group, key in _places(name, optimizer):
+        numbers = list(group[key]) if isinstance(group[key], tuple) else [group[key]]
+        if all(type(number) in (int, float, bool) for number in numbers):
+            values[label] = numbers
     return values
 
 
 class OptimizerEdits:
-    """Compares the values that the script gave its optimizers in this job and in the first job.
+    """Compares the values that the script gave its optimizers in this job and in the previous job.
 
     The restored values cannot serve for that, because a schedule may have changed them.
 
     Attributes:
-        original: The values of the first job, by optimizer. Each checkpoint stores them.
+        given: The values of this job, by optimizer. Each checkpoint stores them.
     """
 
-    def __init__(self, optimizers: Mapping[str, Optimizer], warn: Callable[[str], None]) -> None:
+    def __init__(self, optimizers: Mapping[str, Optimizer]) -> None:
         self._optimizers = optimizers
-        self._warn = warn
-        self._given = {name: _read_values(name, each) for name, each in optimizers.items()}
-        self._restored: dict[str, Values] = {}  # until the optimizer's next step
-        self.original = self._given
+        self.given = {name: _read_values(name, each) for name, each in optimizers.items()}
+        # The restored values of the edits that a schedule overrides, until the next step
+        self._overridden: dict[str, Values] = {}
 
-    def restore(self, original: dict[str, Values] | None) -> None:
-        """Take the stored values, after the optimizers have loaded their state."""
-        if original is None:  # a checkpoint may lack them
-            return
-        self.original = original
+    def restore(self, previous: dict[str, Values] | None) -> bool:
+        """Apply the edits once the optimizers are loaded, and return whether there are any.
+
+        Args:
+            previous: The attribute `given` of the previous job; None if the checkpoint lacks it.
+        """
         for name, optimizer in self._optimizers.items():
-            if original.get(name) != self._given[name]:
-                self._restored[name] = _read_values(name, optimizer)
+            before = (previous or {}).get(name, {})
+            restored = _read_values(name, optimizer)
+            for label, group, key in _places(name, optimizer):
+                given = self.given[name].get(label)
+                if given is None or label not in restored or before.get(label, given) == given:
+                    continue
+                is_rate = key.endswith("lr")
+                if restored[label] == before[label] and not (is_rate and "initial_lr" in group):
+                    group[key] = tuple(given) if isinstance(group[key], tuple) else given[0]
+                else:
+                    self._overridden.setdefault(name, {})[label] = restored[label]
+            if name in self._overridden and ACCEPT_RESTART.value != "1":
                 optimizer.register_step_pre_hook(partial(self._before_step, name))
+        return previous not in (None, self.given)
 
     def _before_step(self, name: str, optimizer: Optimizer, *arguments: object) -> None:
-        """Warn at the first step after a restore, unless the script has applied its edit."""
-        if not (restored := self._restored.pop(name, None)):
-            return
-        current = _read_values(name, optimizer)
-        for label, given in self._given[name].items():
-            is_edited = self.original.get(name, {}).get(label, given) != given
-            if label.startswith(
-                "initial_"
-            ):  # name a scheduler's base rate only if a warmup hides it
-                rate = label.removeprefix("initial_")
-                is_edited &= self._given[name].get(rate) == self.original.get(name, {}).get(rate)
-            if is_edited and given != current.get(label) == restored.get(label, given):
-                self._warn(
-                    f"the script now sets {label} to {', '.join(map(str, given))}, but the "
-                    f"checkpoint overrides it with {', '.join(map(str, restored[label]))}\n"
-                    "  what to do: assign it in param_groups after state.restore(), or use another "
-                    "checkpoint folder"
+        """Raise at the first step after a restore, unless the script has applied its edit."""
+        overridden = self._overridden.pop(name, {})
+        current = _read_values(name, optimizer) if overridden else {}
+        # A script that sets the rate itself need not also set its scheduler's base rate.
+        labels = [label for label in overridden if not label.startswith("initial_")]
+        for label in labels or overridden:
+            given = self.given[name][label]
+            if given != current.get(label) == overridden[label]:
+                raise ConfigError(
+                    f"the script sets {label} to {', '.join(map(str, given))}, but the restored "
+                    f"schedule overrides it with {', '.join(map(str, overridden[label]))}",
+                    where="mpidl.torch.State",
+                    remedy="undo the edit, or use another checkpoint folder. To continue the "
+                    f"restored schedule, set {ACCEPT_RESTART.name}=1",
                 )

@@ -35,7 +35,8 @@ from mpidl.torch.values import join_tensors
 
 # Version 1 has no index: see `read_version_1`. Version 2 has no loader states and no shards.
 # Version 3 lacks the states of loaders at the start of the epoch, and the fingerprints.
-VERSION = 4
+# Version 4 lacks the script's variables, and the range of a loop that was left.
+VERSION = 5
 Entries = dict[str, list[Bytes]]
 Arrays = dict[str, NDArray[Any]]
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
+from torch.utils.data import DataLoader
+
+from mpidl.errors import ConfigError
 from mpidl.messages import list_names
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
@@ -16,6 +19,19 @@ def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:
     if not isinstance(loader, SharedLoader):
         return False
     return loader.legacy_seeds or loader not in given
+
+
+def reject_persistent_workers(loaders: dict[str, Any], ignored: Collection[str]) -> None:
+    """Raise if the workers of a plain DataLoader keep their random generators between epochs."""
+    for name, loader in loaders.items():
+        is_plain = isinstance(loader, DataLoader) and not isinstance(loader, ResumableLoader)
+        if is_plain and getattr(loader, "persistent_workers", False) and name not in ignored:
+            raise ConfigError(
+                f"cannot save the random generators of the persistent workers of {name}",
+                where="mpidl.torch.State",
+                remedy="wrap the loader in mpidl.torch.resumable, or set persistent_workers=False. "
+                f'If a restart may draw other numbers, pass ignore=["{name}"] to State',
+            )
 
 
 class LoaderStates:
@@ -66,16 +82,6 @@ class LoaderStates:
             self._warn(
                 f"did not restore the {list_names(names)}. If it is used for several epochs, "
                 "create it before restore() or loop()"
-            )
-        unseeded = {
-            name: loader
-            for name, loader in (given | registered).items()
-            if not isinstance(loader, ResumableLoader) or loader.legacy_seeds
-        }
-        if names := [n for n, it in unseeded.items() if getattr(it, "persistent_workers", False)]:
-            self._warn(
-                f"State cannot save the random generators of the workers of {list_names(names)}. "
-                "To resume exactly, set persistent_workers=False, or use mpidl.torch.resumable"
             )
         if not is_iterating and any(
             loader.is_in_epoch and _restarts_epoch(loader, given.values())

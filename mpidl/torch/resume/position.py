@@ -242,19 +242,21 @@ class Epochs:
         find: Callable[[], Generators],
         variables: LoopVariables,
         between: Callable[[], None],
+        resume: Callable[[], None] = lambda: None,
     ) -> Iterator[tuple[int, T]]:
         """Yield the indices and batches of an epoch, or those after the restored position.
 
         Args:
             find: Returns the generators of the loop and of the loader.
             between: Called between two batches.
+            resume: Called once the loader is at a restored position.
         """
         iteration = EpochIteration(loader, variables)
         batches = self._open(iteration, find)
         position = iteration.position
         if done := position.batches:
             variables.assign(position.variables)
-            self._warn_of_restart(position, variables)
+            resume()
         outer = self.current
         self.current = iteration
         try:
@@ -370,14 +372,3 @@ class Epochs:
         generators.restore(find(), committed)
         iteration.note_state()
         return batches
-
-    def _warn_of_restart(self, position: EpochPosition, variables: LoopVariables) -> None:
-        if not variables.names:
-            self._warn(
-                f"resuming after batch {position.batches} of the epoch, so sums and counters "
-                "that are kept outside State start again. To save them, write "
-                "state.iterate(loader, variables=lambda: (total, count)). To number the batches, "
-                "use state.enumerate(loader)"
-            )
-        if position.batches == position.length:
-            self._warn("State was committed in an epoch's last step, so no batch of it is left")

@@ -39,7 +39,7 @@ def _box_of(tensor: Any) -> Box:
     return tuple(chunk.offsets), tuple(chunk.sizes)
 
 
-def _replace(tree: Any, path: str, convert: Callable[[Any, str], Any]) -> Any:
+def replace_items(tree: Any, path: str, convert: Callable[[Any, str], Any]) -> Any:
     """Convert the items of nested containers, and copy the containers that change."""
     if (converted := convert(tree, path)) is not tree:
         return converted
@@ -49,7 +49,7 @@ def _replace(tree: Any, path: str, convert: Callable[[Any, str], Any]) -> Any:
     changed = {
         key: new
         for key, item in items.items()
-        if (new := _replace(item, f"{path}\0{key}", convert)) is not item
+        if (new := replace_items(item, f"{path}\0{key}", convert)) is not item
     }
     if changed and isinstance(tree, dict):
         (tree := copy.copy(tree)).update(changed)
@@ -76,7 +76,7 @@ class ShardedTensors:
 
     def extract(self, tree: Any, path: str) -> Any:
         """Return a nested value with markers in place of the DTensors, which `gather` saves."""
-        return _replace(tree, path, self._mark) if self._names else tree
+        return replace_items(tree, path, self._mark) if self._names else tree
 
     def _like(self, tensor: Any) -> str | None:
         layout = tensor.device_mesh, tensor.placements
@@ -145,7 +145,7 @@ class ShardedTensors:
             is_marker = type(value) is dict and _MARKER in value
             return self._tensors[value[_MARKER]] if is_marker else value
 
-        return _replace(tree, "", convert) if self._tensors else tree
+        return replace_items(tree, "", convert) if self._tensors else tree
 
 
 def _plan_copy(tensor: Any, saved: Box, dataset: str, start: int) -> list[tuple[Any, Any, Any]]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import weakref
 from collections import Counter
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from mpidl.accelerator.gpus import accelerator_kind, device_module
 from mpidl.nn.torch.snapshot import codec
+from mpidl.torch.resume.frames import FrameReference, script_frame
 from mpidl.usercode import generators
 from mpidl.usercode.generators import GPU, Generators
 
@@ -102,7 +102,7 @@ class Unsaved:
         """Return the caller's variables that hold an unsaved RNG used since the previous call."""
         covered = {id(generator) for generator in saved.values()}
         now, names = {}, []
-        for name, value in _caller_variables().items():
+        for name, value in FrameReference(script_frame()).view().items():
             if not (generators.kind_of(value) or isinstance(value, DataLoader)):
                 continue
             for generator in find({name: value}).values():
@@ -114,11 +114,3 @@ class Unsaved:
                         names.append(name)
         self._before = now
         return names
-
-
-def _caller_variables() -> dict[str, Any]:
-    """Return the variables of the innermost frame outside mpidl."""
-    frame = inspect.currentframe()
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith("mpidl."):
-        frame = frame.f_back
-    return {} if frame is None else {**frame.f_globals, **frame.f_locals}

@@ -54,7 +54,18 @@ class LoopVerification:
         self._has_saved = False
         LoopVerification.is_used = True
 
-    def capture(self, rank: int, checksums: HostChecksums, step: int = 0) -> bytes:
+    @property
+    def has_failed(self) -> bool:
+        """Return whether this rank's restart has lost state, so that it must not save."""
+        return self._verifier.failure is not None
+
+    def require_restored(self) -> None:
+        """Raise CheckpointError if `has_failed`."""
+        self._verifier.require_restored()
+
+    def capture(
+        self, rank: int, checksums: HostChecksums, step: int = 0, *, has_optimizer: bool = True
+    ) -> bytes:
         """Return the fingerprint to store in a checkpoint, after a Trainer's `step` if given."""
         verifier = self._verifier
         verifier.rank = rank
@@ -63,7 +74,9 @@ class LoopVerification:
         self._has_saved = True
         is_current = verifier.is_saving or verifier.expected is not None
         latest = verifier.history.checkpoints[-1:] if is_current else []
-        latest = [replace(each, step=step or each.step) for each in latest]
+        latest = [
+            replace(each, step=step or each.step, has_optimizer=has_optimizer) for each in latest
+        ]
         encoded = msgspec.json.encode(replace(verifier.history, checkpoints=latest))
         if latest and (script := active_verification()) is not None:
             # A restart that finds no checkpoint is then reported too.
@@ -72,14 +85,23 @@ class LoopVerification:
         return encoded
 
     def expect(
-        self, saved: bytes | None, rank: int, step: int = 0, dropped: Iterable[str] = ()
+        self,
+        saved: bytes | None,
+        rank: int,
+        step: int = 0,
+        dropped: Iterable[str] = (),
+        *,
+        has_edits: bool = False,
     ) -> None:
         """Verify the next optimizer step against the result of `capture`, if there is one.
 
         Args:
             dropped: The names of parts that are known not to be restored.
+            has_edits: The script has edited a value of an optimizer, such as its learning rate.
         """
         history = FingerprintHistory.decode(saved or b"")
+        if has_edits:  # a return to the first rate then shows no lost schedule
+            history.initial_rates = ""
         script = active_verification()
         if not list(self._parameters()):  # the script saves its model in another way
             return

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import mmap
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -21,6 +23,7 @@ from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.loading.training import read_memory_limit
 from mpidl.environment import TRIAL
+from mpidl.log import flush_logs, logger
 from mpidl.patches.private import before_thread_shutdown
 from mpidl.torch.resume.group import GlooCommunicator
 
@@ -28,6 +31,7 @@ SMALL = 1 << 20  # bytes of a checkpoint that is not worth a thread
 HEADROOM = 0.5  # the fraction of the free memory that the copies of a node's ranks may take
 THREAD_NAME = "mpidl-commit"
 NAP = 0.002  # seconds
+_unraised: set[str] = set()  # the messages of deferred errors
 
 
 def _read_kibibytes(file: str, key: str) -> int:
@@ -59,6 +63,13 @@ def join_commits() -> None:
 def _join_at_exit() -> None:
     """Complete the writes before Python shuts its thread pools down, which precedes `atexit`."""
     before_thread_shutdown(join_commits)
+
+
+@atexit.register  # at import, so that the script's own exit handlers run before it
+def _exit_if_failed() -> None:
+    if _unraised:
+        flush_logs()
+        os._exit(1)
 
 
 class CommitWriter:
@@ -155,7 +166,14 @@ class CommitWriter:
         error = self.error
         self.error = None
         if error is not None:
+            _unraised.discard(str(error))
             raise error
+
+    def defer(self, error: Exception) -> None:
+        """Keep an error that cannot be raised now. Unless `wait` raises it, the process fails."""
+        logger.error(f"the loop's last checkpoint was not written: {error}")
+        self.error = error
+        _unraised.add(str(error))
 
 
 def _duplicate(context: Context) -> Context:

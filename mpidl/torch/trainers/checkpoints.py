@@ -159,13 +159,22 @@ class TrainerCheckpoints(ExitStack[bool | None]):
             raise CheckpointError("all checkpoints are damaged", file=self.folder, remedy=remedy)
         return None
 
-    def begin(self, step: int, module: torch.nn.Module, saved: dict[str, Any] | None) -> None:
+    def begin(
+        self,
+        step: int,
+        module: torch.nn.Module,
+        saved: dict[str, Any] | None,
+        require_savable: Callable[[], None],
+    ) -> None:
         """Record the optimizer step at which training begins, and verify it if it resumes.
 
         Args:
             saved: The result of `read_rank_state`, whose loaders are not restored yet.
+            require_savable: Raises if this rank has state that a checkpoint would lose.
         """
         self._module = module
+        self._require_savable = require_savable
+        self._is_checked = False
         self._nan_watch = NanWatch(dict(module.named_parameters()))
         self._verification = LoopVerification(module.parameters)
         if saved is not None:
@@ -178,11 +187,29 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         if step == self._interval.start:
             return False
         flags = self._signals.stop_requested, self._interval.has_passed(step)
-        self._is_stopping, has_passed = self._any_rank(*flags)
+        self._is_stopping, has_passed, has_failed = self._any_rank(
+            *flags, self._verification.has_failed
+        )
+        if has_failed or not self._is_checked:
+            self._check_state()
         return (self._is_stopping or has_passed) and self.may_save(step)
+
+    def _check_state(self) -> None:
+        """Raise on all ranks if one has failed to restore its state, or cannot save it."""
+        self._is_checked = True
+        error = None
+        try:
+            self._verification.require_restored()
+            self._require_savable()
+        except CheckpointError as caught:
+            error = caught
+        if self._any_rank(error is not None)[0]:
+            remedy = "see the error of that rank"
+            raise error or CheckpointError("another rank cannot save its state", remedy=remedy)
 
     def may_save(self, step: int) -> bool:
         """Return False, or exit if a stop was requested, if the weights are NaN. Collective."""
+        self._check_state()
         has_nan, _ = self._nan_watch.examine(dict(self._module.named_parameters()))
         if not self._any_rank(has_nan)[0]:
             return True

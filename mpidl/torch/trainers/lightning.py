@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import pickle
 import sys
+from collections.abc import Collection
 from functools import cache
 from itertools import islice
 from pathlib import Path
@@ -18,7 +19,8 @@ from typing import Any
 
 import torch
 
-from mpidl.errors import ConfigError
+from mpidl.environment import ACCEPT_RESTART
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, remove_tree
 from mpidl.launch.verify.history import BEST_SCORES
 from mpidl.log import logger
@@ -43,7 +45,11 @@ KEEP = 2
 
 
 def lightning_callback(
-    folder: str | Path, *, every_minutes: float = 10, every_steps: int = 0
+    folder: str | Path,
+    *,
+    every_minutes: float = 10,
+    every_steps: int = 0,
+    ignore: Collection[str] = (),
 ) -> Any:
     """Return a callback with which Lightning's Trainer stops at the time limit and resumes exactly.
 
@@ -55,15 +61,19 @@ def lightning_callback(
         folder: Directory of the two newest checkpoints, each with a file "lightning.ckpt".
         every_minutes: Time between checkpoints; 0 disables it.
         every_steps: Number of optimizer steps between checkpoints; 0 disables it.
+        ignore: Names of the module's attributes, such as "model.cache", whose changes a restart may
+            lose. Without it, changing state that cannot be saved is an error.
     """
-    return _new_callback(Path(folder).absolute(), CommitInterval(every_minutes, every_steps))
+    return _new_callback(
+        Path(folder).absolute(), CommitInterval(every_minutes, every_steps), ignore
+    )
 
 
-def _new_callback(folder: Path, interval: CommitInterval) -> Any:
+def _new_callback(folder: Path, interval: CommitInterval, ignore: Collection[str]) -> Any:
     packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
     if not (bases := [package.Callback for package in packages]):
         raise ConfigError("import lightning or pytorch_lightning first", where=WHERE)
-    return _callback_class(*bases)(folder, interval)
+    return _callback_class(*bases)(folder, interval, ignore)
 
 
 @cache
@@ -74,13 +84,14 @@ def _callback_class(*bases: type) -> Any:
 class LightningHooks:
     """The methods of the callback, which also derives from each imported package's `Callback`."""
 
-    def __init__(self, folder: Path, interval: CommitInterval) -> None:
+    def __init__(self, folder: Path, interval: CommitInterval, ignore: Collection[str]) -> None:
+        self.ignore = ignore
         self._folder, self._interval = folder, interval
         self._fit: LightningFit | None = None
         self.default_savers: set[str] = set()  # the keys of ModelCheckpoints without a dirpath
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _new_callback, (self._folder, self._interval)
+        return _new_callback, (self._folder, self._interval, self.ignore)
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         """Attach to a call of `fit`, unless it belongs to a `Tuner` or to `fast_dev_run`."""
@@ -171,16 +182,19 @@ class LightningFit:
         self.checkpoints.dropped += sorted(f"callback {key}" for key in unclaimed)
 
     def _keep_best_models(self, saver: Any, state: dict[str, Any]) -> None:
-        """Adapt the saved state of a ModelCheckpoint to its new folder, or warn. Collective."""
+        """Adapt the saved state of a ModelCheckpoint to its new folder, or raise. Collective."""
         problem = "the script has set another dirpath"  # perhaps to start a new ranking
         if saver.state_key in self._callback.default_savers and self.checkpoints.rank == 0:
             problem = link_best_models(state, saver.dirpath)
         if problem := self._trainer.strategy.broadcast(problem):
+            if ACCEPT_RESTART.value != "1":
+                raise CheckpointError(
+                    f"ModelCheckpoint would forget the best models before this restart: {problem}",
+                    where=WHERE,
+                    remedy=f"pass dirpath={state['dirpath']!r}; or to rank the models anew, set "
+                    f"{ACCEPT_RESTART.name}=1",
+                )
             self.checkpoints.dropped.append(BEST_SCORES)
-            self.checkpoints.warn(
-                f"ModelCheckpoint forgets the best models before this restart ({problem}). To "
-                f"keep them, pass dirpath={state['dirpath']!r}"
-            )
         else:
             state.update(relocate_best_models(state, saver.dirpath))
 
@@ -200,9 +214,9 @@ class LightningFit:
             module = trainer.lightning_module
             kind: type = type(module)
             of_lightning = vars(lightning_bases(kind)[0]())
-            self._local = LocalState(module, checkpoints.warn, of_lightning)
+            self._local = LocalState(module, checkpoints.warn, self._callback.ignore, of_lightning)
             saved = checkpoints.read_rank_state(self._source) if self._source else None
-            checkpoints.begin(trainer.global_step, module, saved)
+            checkpoints.begin(trainer.global_step, module, saved, self._local.require_savable)
             if saved:
                 self._restore(saved, fetcher, self._local)
             self._loaded = None

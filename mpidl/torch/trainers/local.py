@@ -14,6 +14,7 @@ from mpidl.messages import list_names
 from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.torch.batches.resumable import resumable
 from mpidl.torch.resume import sources
+from mpidl.torch.resume.contents import require_saved
 from mpidl.usercode import generators
 
 
@@ -22,20 +23,27 @@ class LocalState:
 
     Args:
         ignored: Names of attributes that belong to the library.
+        exempt: Dotted names of attributes that may change although they cannot be saved.
     """
 
-    def __init__(self, module: Any, warn: Callable[[str], None], ignored: Collection[str] = ()):
+    def __init__(
+        self,
+        module: Any,
+        warn: Callable[[str], None],
+        exempt: Collection[str],
+        ignored: Collection[str] = (),
+    ):
+        self._exempt = [exempt] if isinstance(exempt, str) else exempt
         self._module, self._warn = module, warn
         self._hidden = HiddenState(module, "model", ignored)
 
+    def require_savable(self) -> None:
+        """Raise CheckpointError if training has changed an attribute that cannot be saved."""
+        require_saved(self._hidden.capture()[1], self._exempt, "the callback")
+
     def capture(self) -> dict[str, Any]:
         """Return the current state."""
-        hidden, omitted = self._hidden.capture()
-        if omitted:
-            self._warn(
-                f"cannot save {list_names(omitted)}. If later steps depend on it, return its "
-                "content from get_extra_state()"
-            )
+        hidden, _ = self._hidden.capture()
         return {
             "generators": generators.capture(generators.global_generators()),
             "hidden": hidden,

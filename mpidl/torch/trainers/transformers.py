@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ WHERE = "mpidl.torch.add_transformers_callback"
 
 
 def add_transformers_callback(
-    trainer: Any, *, every_minutes: float = 10, every_steps: int = 0
+    trainer: Any, *, every_minutes: float = 10, every_steps: int = 0, ignore: Collection[str] = ()
 ) -> None:
     """Make a `transformers.Trainer` stop at the time limit and resume exactly.
 
@@ -31,6 +31,8 @@ def add_transformers_callback(
         trainer: A Trainer, or an instance of a subclass.
         every_minutes: Time between checkpoints; 0 disables it.
         every_steps: Number of optimizer steps between checkpoints; 0 disables it.
+        ignore: Names of the module's attributes, such as "model.cache", whose changes a restart may
+            lose. Without it, changing state that cannot be saved is an error.
 
     Raises:
         ConfigError: An argument of the Trainer prevents resuming.
@@ -39,7 +41,7 @@ def add_transformers_callback(
         if getattr(trainer.args, name, False):
             raise ConfigError(f"cannot resume exactly with {name}", where=WHERE, remedy="unset it")
     trainer.train = partial(
-        _train, trainer, trainer.train, CommitInterval(every_minutes, every_steps)
+        _train, trainer, trainer.train, CommitInterval(every_minutes, every_steps), ignore
     )
 
 
@@ -47,6 +49,7 @@ def _train(
     trainer: Any,
     original: Method,
     interval: CommitInterval,
+    ignore: Collection[str],
     resume_from_checkpoint: Any = None,
     *args: Any,
     **kwargs: Any,
@@ -56,7 +59,7 @@ def _train(
         source = checkpoints.newest()
         if source is None and not isinstance(resume_from_checkpoint, bool | None):
             source = Path(resume_from_checkpoint)
-        callback = _callback_class()(trainer, checkpoints, source)
+        callback = _callback_class()(trainer, checkpoints, source, ignore)
         trainer.args.restore_callback_states_from_checkpoint = True
         trainer.add_callback(callback)
         checkpoints.callback(trainer.remove_callback, callback)
@@ -88,7 +91,14 @@ class TransformersHooks:
         source: The checkpoint from which the Trainer resumes, if any.
     """
 
-    def __init__(self, trainer: Any, checkpoints: TrainerCheckpoints, source: Path | None) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        checkpoints: TrainerCheckpoints,
+        source: Path | None,
+        ignore: Collection[str],
+    ) -> None:
+        self._ignore = ignore
         self._trainer, self._checkpoints = trainer, checkpoints
         self._saved = checkpoints.read_rank_state(source) if source else None
         self._batches: Iterator[Any] | None = None
@@ -99,9 +109,11 @@ class TransformersHooks:
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Copy the training loader, and restore its position."""
-        self._local = LocalState(self._trainer.model, self._checkpoints.warn)
+        self._local = LocalState(self._trainer.model, self._checkpoints.warn, self._ignore)
         self._loader = try_resumable(parts["train_dataloader"], self._checkpoints.warn)
-        self._checkpoints.begin(state.global_step, self._trainer.model, self._saved)
+        self._checkpoints.begin(
+            state.global_step, self._trainer.model, self._saved, self._local.require_savable
+        )
         saved = self._saved or {}
         self._has_ended = state.global_step >= state.max_steps or saved.get("stopped_early", False)
         if saved.get("loader") and isinstance(self._loader, ResumableLoader):

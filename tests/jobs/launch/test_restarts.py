@@ -46,9 +46,9 @@ for attempt in range(20):
 """
 
 
-def run_python(folder, *words):
+def run_python(folder, *words, fails=False):
     done = subprocess.run([sys.executable, *words], cwd=folder, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    assert bool(done.returncode) == fails, done.stderr
     return done.stderr
 
 
@@ -67,9 +67,18 @@ def test_result_is_in_the_log_in_why_and_in_the_report(
     run = tmp_path / "run"
     options = "--nproc-per-node", ranks, "--max-restarts", "1", "--run-dir", run
     log = run_python(
-        tmp_path, "-m", "mpidl", "launch", *options, "crash.py", PROGRAMS / program, fault
+        tmp_path,
+        "-m",
+        "mpidl",
+        "launch",
+        *options,
+        "crash.py",
+        PROGRAMS / program,
+        fault,
+        fails=bool(fault),
     )
     assert log.count("resumed at") == 1 and term in log and ("NOT" in log) == bool(fault)
+    assert ("MPIDL_ACCEPT_RESTART" in log) == bool(fault)
     assert main(["why", str(run)]) == 0 and term in capfd.readouterr().out
     assert main(["report", str(run)]) == 0 and term in (run / "report.html").read_text()
 

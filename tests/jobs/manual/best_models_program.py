@@ -8,11 +8,13 @@ from pathlib import Path
 from unittest.mock import patch
 
 import lightning
+import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 
 import mpidl.torch
+from mpidl.errors import CheckpointError
 from mpidl.launch.verify.fingerprints import find_dropped_scores
 from mpidl.log import logger
 
@@ -74,6 +76,9 @@ for name, stops in ("early", ()), ("early-stopped", (3,)), ("early-stopped", (3,
 assert describe(trainer) == expected
 
 fit("renamed", (2,), "first", [EarlyStopping("loss")])
+with pytest.raises(CheckpointError, match="best models"):
+    fit("renamed", (2,), "second")
+os.environ["MPIDL_ACCEPT_RESTART"] = "1"
 with patch.object(logger, "warning") as warning:
     trainer = fit("renamed", (2,), "second")
 [verdict] = [call.args[0] for call in warning.call_args_list if "NOT restored" in call.args[0]]

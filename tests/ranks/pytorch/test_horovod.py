@@ -5,6 +5,7 @@ import json
 import random
 import threading
 import time
+from collections import Counter
 
 import pytest
 
@@ -439,6 +440,7 @@ def test_restore_returns_to_the_start_and_then_to_the_last_commit(folder):
 def test_states_with_other_names_get_their_own_default_folder(folder, monkeypatch):
     monkeypatch.chdir(folder)
     for expected in (0, 1):
+        monkeypatch.setattr(hvd.elastic, "_created", Counter())
         for name in ("epoch", "batch"):
             state = hvd.elastic.TorchState(**{name: 0})
             state.sync()
@@ -481,31 +483,32 @@ def test_each_fold_has_its_own_commits_also_after_a_restart(folder, monkeypatch,
                 raise InterruptedError
 
     def run_job():
-        monkeypatch.setattr(hvd.elastic, "_writers", {})
+        monkeypatch.setattr(hvd.elastic, "_created", Counter())
+        monkeypatch.setattr(hvd.elastic, "_has_returned", {})
         for fold in range(3):
-            train(
-                hvd.elastic.TorchState(folder=f"fold-{fold}" if fold else None, fold=fold, epoch=0)
-            )
+            train(hvd.elastic.TorchState(fold=fold, epoch=0))
+        hvd.barrier()
 
     with pytest.raises(InterruptedError):
         run_job()
-    assert "warning" not in messages()
+    hvd.elastic._mark_ended()  # as at the end of the process
     run_job()
-    assert steps == [(fold, epoch) for fold in range(3) for epoch in range(2)]
-    finished, interrupted = (line for line in messages().splitlines() if "resumes" in line)
-    assert "warning" in finished and "warning" not in interrupted
+    expected = [(fold, epoch) for fold in range(3) for epoch in range(2)]
+    assert steps == expected and "warning" not in messages()
+    hvd.elastic._mark_ended()
+    gc.collect()
+    run_job()
+    assert steps == 2 * expected
 
 
-def test_states_that_share_a_folder_get_a_warning(folder, monkeypatch, messages):
-    monkeypatch.chdir(folder)
-    hvd.elastic.run(lambda state: state.commit())(hvd.elastic.TorchState(epoch=3))
-    state = hvd.elastic.TorchState(epoch=0)
-    state.sync()
-    assert state.epoch == 3 and "another state" in messages()
-    state.commit()
-    assert not messages()
-    type("Custom", (hvd.elastic.State,), {"save": lambda self: None})(folder)
-    assert "Custom.save" in messages()
+def test_commit_calls_the_save_of_a_subclass(folder):
+    class Custom(hvd.elastic.State):
+        def save(self):
+            self.saves = getattr(self, "saves", 0) + 1
+
+    assert Custom(folder).commit().exists()
+    restarted = Custom(folder)
+    assert restarted.restore() and restarted.saves == 1
 
 
 def test_fp16_compression_rejects_an_overflow_that_no_scaler_skips():

@@ -184,15 +184,14 @@ def test_replicas_that_differ_are_not_committed(shared_folder):
         hvd.State(shared_folder, model=model).commit()
 
 
-def test_state_that_is_not_saved_is_named(shared_folder, capfd):
-    forgotten, model = torch.Generator(), nn.Linear(2, 2)
+def test_state_that_is_not_saved_is_named(shared_folder):
+    model = nn.Linear(2, 2)
     state = hvd.State(shared_folder, model=model)
     state.restore()
-    torch.rand(1, generator=forgotten)
-    model.mutex, state.unlisted = threading.Lock(), 1
-    state.commit()
-    printed = capfd.readouterr().err
-    assert hvd.rank() or all(name in printed for name in ("forgotten", "model.mutex", "unlisted"))
+    if hvd.rank() == hvd.size() - 1:
+        model.mutex = threading.Lock()
+    with pytest.raises(CheckpointError, match=r"model\.mutex"):
+        state.commit()
 
 
 def test_a_changed_configuration_is_not_overwritten(shared_folder):

@@ -153,18 +153,18 @@ def test_mistakes_are_rejected(shared_folder):
         next(hvd.State(shared_folder).loop(count(1)))
 
 
-def test_state_alone_leaves_signals_and_warns_of_what_it_loses(shared_folder, capfd):
+def test_state_alone_leaves_signals_and_rejects_what_it_cannot_save(shared_folder):
     handler, model = signal.getsignal(signal.SIGUSR1), nn.Identity()
     model.state_dict = lambda: {"extra": object()}
-    hvd.State(shared_folder, unsavable=model)
+    with pytest.raises(CheckpointError, match="extra"):
+        hvd.State(shared_folder, unsavable=model)
+    del model
     state = hvd.State(shared_folder)
     for _ in state.iterate([1, 2, 3]):
         state.commit()
         break
     assert state.restore() and list(state.iterate([1, 2, 3])) == [2, 3]
     assert signal.getsignal(signal.SIGUSR1) == handler
-    printed = capfd.readouterr().err
-    assert hvd.rank() or ("unsavable" in printed and "sums" in printed)
 
 
 def test_should_stop_waits_for_the_end_of_an_epoch(shared_folder):

@@ -2,6 +2,7 @@
 
 import errno
 import threading
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -57,12 +58,13 @@ def test_periodic_commit_saves_a_copy_while_the_loop_continues(shared_folder, be
     released = threading.Event()
     before_write(lambda: released.wait(60))
     state = hvd.State(shared_folder, values=large())
-    for step in state.loop(range(9), every_steps=2):
-        state.values += 1
-        if step == 2:
-            assert not ckpt.list_checkpoints(shared_folder)
-            released.set()
-            break
+    with suppress(Killed):
+        for step in state.loop(range(9), every_steps=2):
+            state.values += 1
+            if step == 2:
+                assert not ckpt.list_checkpoints(shared_folder)
+                released.set()
+                raise Killed
     other = hvd.State(shared_folder, values=large())
     assert other.restore() and other.values.unique().tolist() == [2]
 
@@ -82,7 +84,7 @@ def test_copy_that_does_not_fit_on_one_rank_is_not_made(shared_folder, before_wr
     before_write(lambda: threads.add(threading.current_thread()))
     if hvd.rank():
         monkeypatch.setattr(writer, "read_memory_limit", lambda: 1)
-    list(hvd.State(shared_folder, values=large()).loop(range(3), every_steps=2))
+    list(hvd.State(shared_folder, values=large(), ignore=["threads"]).loop(range(3), every_steps=2))
     assert threads == {threading.main_thread()}
 
 
@@ -147,9 +149,13 @@ def test_sampler_with_state_in_its_attributes_resumes(convert, shared_folder, ca
 @pytest.mark.core("resumable")
 @pytest.mark.slow
 @pytest.mark.parametrize("wrap", [hvd.resumable, list])
-def test_restart_names_a_lost_optimizer_and_another_split(wrap, shared_folder, capfd):
-    for last, indices in (2, [0, 1, 2]), (3, [4, 1, 2]):
-        with pytest.raises(Killed):
-            loader = data.DataLoader(data.Subset(range(8), indices))
-            train(shared_folder, wrap(loader), last, saves_optimizer=False)
-    assert "optimizer and sample order NOT" in capfd.readouterr().err
+def test_restart_with_another_split_stops(wrap, shared_folder):
+    def run(indices, last):
+        loader = data.DataLoader(data.Subset(range(8), indices))
+        train(shared_folder, wrap(loader), last, saves_optimizer=False)
+
+    with pytest.raises(Killed):
+        run([0, 1, 2], 2)
+    with pytest.raises(CheckpointError, match="sample order NOT restored; weights, optimizer"):
+        run([4, 1, 2], 3)
+    assert len(ckpt.list_checkpoints(shared_folder)) == 1

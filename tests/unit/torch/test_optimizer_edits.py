@@ -1,12 +1,16 @@
-"""`State` names an edited optimizer value that its checkpoint overrides."""
+"""`State` applies an edited optimizer value, or stops if a schedule would override it."""
+
+import gc
 
 import pytest
+
+from mpidl.errors import ConfigError
 
 torch = pytest.importorskip("torch")
 
 
 @pytest.mark.parametrize("has_schedule", [False, True])
-def test_only_an_ignored_edit_is_named(tmp_path, capsys, has_schedule):
+def test_an_edit_is_applied_or_rejected(tmp_path, monkeypatch, has_schedule):
     from mpidl.torch import State
 
     def run_job(lr=0.5, betas=(0.9, 0.99), applies=False):
@@ -21,10 +25,16 @@ def test_only_an_ignored_edit_is_named(tmp_path, capsys, has_schedule):
         for part in 2 * [*parts.values()]:
             part.step()
         state.commit()
-        return capsys.readouterr().err
+        return parts["optimizer"].param_groups[0]
 
-    assert "overrides" not in run_job() + run_job()
-    for _ in range(2):
-        assert run_job(lr=0.125).count("0.125") == 1
-    assert "betas" in run_job(betas=(0.5, 0.99))
-    assert "overrides" not in run_job(lr=0.125, applies=True)
+    run_job()
+    assert run_job(betas=(0.5, 0.99))["betas"] == (0.5, 0.99)
+    if not has_schedule:
+        assert [run_job(lr=lr)["lr"] for lr in (0.125, 0.125, 0.5)] == [0.125, 0.125, 0.5]
+        return
+    with pytest.raises(ConfigError, match=r"0\.125"):
+        run_job(lr=0.125)
+    gc.collect()  # releases the folder's lock
+    assert run_job(lr=0.125, applies=True)["lr"] == pytest.approx(0.125 * 0.9**2)
+    monkeypatch.setenv("MPIDL_ACCEPT_RESTART", "1")
+    assert run_job(lr=0.25)["lr"] == pytest.approx(0.125 * 0.9**4)

@@ -139,7 +139,7 @@ def test_an_epoch_continues_after_one_or_two_restarts(name):
             discards = (
                 name == "plain" or wrapper == "ahead" or (wrapper == "tqdm" and "late" in name)
             )
-            assert (job.has_warned("discarding"), len(job.warnings)) == (discards, 1 + discards)
+            assert (job.has_warned("discarding"), len(job.warnings)) == (discards, discards)
             if name == "reading":
                 assert job.loader.reads == (4 - done if wrapper == "bare" and done > 1 else 4)
             assert Job(build, later[0]).run(wrap)[0] == expected[done + 1 :]

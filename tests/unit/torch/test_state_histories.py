@@ -158,9 +158,7 @@ def test_loaders_and_wrappers_keep_their_position(loader, wrapper, stops, tmp_pa
     build = (LOADERS | CUSTOM)[loader]
     positions.check_resuming(tmp_path, build, wrapper, stops, is_given=wrapper != "enumerate")
     printed = capfd.readouterr().err
-    assert "sums" in printed
     assert ("discarding" in printed) == (wrapper not in ("bare", "tqdm"))
-    assert ("last step" in printed) == (4 in stops)
 
 
 def test_a_state_that_only_looks_like_a_position_is_refused(tmp_path):
@@ -267,19 +265,22 @@ def test_bad_weights_displace_no_good_commit(tmp_path, context):
     assert caught.value.agreed
 
 
-def test_state_that_is_not_saved_is_named_once(tmp_path, capfd):
-    forgotten = torch.Generator()
+def test_state_that_cannot_be_saved_is_named(tmp_path, capfd):
     loader = hvd.share_batches(DataLoader(range(2)))
     state = State(tmp_path)
     state.restore()
-    torch.rand(1, generator=forgotten)
-    state.unlisted = mutex = threading.Lock()
+    late = torch.Generator()
     for _ in loader:
         state.commit()
-    State(tmp_path).loop("a", variables=lambda: mutex)
-    printed = capfd.readouterr().err
-    terms = "from forgotten", "attribute unlisted", "within an epoch", "mutex", "no item is skipped"
-    assert [printed.count(term) for term in terms] == [1] * len(terms)
+    assert capfd.readouterr().err.count("within an epoch") == 1
+    torch.rand(1, generator=late)
+    with pytest.raises(CheckpointError, match="changes late"):
+        state.commit()
+    state.unlisted = mutex = threading.Lock()
+    with pytest.raises(CheckpointError, match="unlisted"):
+        state.commit()
+    with pytest.raises(CheckpointError, match="mutex"):
+        State(tmp_path).loop("a", variables=lambda: mutex)
 
 
 def test_other_rank_counts_share_values_but_not_random_numbers(tmp_path, monkeypatch, capfd):

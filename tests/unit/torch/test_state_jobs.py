@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.checkpoint.file.writer import PendingBlocks
 from mpidl.comm import codec
-from mpidl.errors import CheckpointError, RunLockError, SecurityError
+from mpidl.errors import CheckpointError, ConfigError, RunLockError, SecurityError
 from mpidl.files import outages
 from mpidl.files.lock import LOCK_NAME
 from mpidl.fleet.stopping import stops
@@ -111,7 +111,7 @@ def test_ranks_keep_their_variables_and_new_ranks_get_those_of_rank_0(tmp_path, 
 def test_each_rank_that_gets_its_own_state_back_verifies_the_restart(
     tmp_path, run_job, monkeypatch
 ):
-    def expect(verification, saved, rank, step):
+    def expect(verification, saved, rank, step, has_edits):
         verifying.append(rank)
 
     run_job(2, lambda rank: State(tmp_path, value=rank).commit())
@@ -235,14 +235,12 @@ def test_a_position_applies_only_to_its_item(tmp_path, restart):
 
 
 def test_generators_and_workers_that_cannot_resume_are_named(tmp_path, capfd):
-    class Batches(list):
-        persistent_workers = True
-
     model = torch.nn.Identity()
     state = State(tmp_path, model=model)
-    for _ in state.iterate(Batches("a")):
-        state.commit()
-    assert "workers of the loader" in capfd.readouterr().err
+    loader = torch.utils.data.DataLoader("a", num_workers=1, persistent_workers=True)
+    with raises(ConfigError, match="persistent"):
+        next(state.iterate(loader))
+    state.commit()
     model.noise = np.random.default_rng(0)
     State(tmp_path, model=model).restore()
     assert "random generators <model>.noise" in capfd.readouterr().err

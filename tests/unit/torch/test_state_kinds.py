@@ -10,6 +10,7 @@ import pytest
 
 import mpidl
 from mpidl.cli.main import main
+from mpidl.errors import CheckpointError
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
@@ -100,14 +101,19 @@ def test_checkpoints_hold_a_list_of_dataclasses_that_has_grown():
     assert records == second.records == [Record(), Record(4)]
 
 
-def test_state_names_what_it_cannot_restore(capfd):
+def test_state_names_what_it_cannot_restore():
     model = torch.nn.Identity()
     model.ticks, model.activation, model.pair = itertools.count(), torch.relu, (threading.Lock(), 0)
-    state = hvd.State("state", model=model, options={"lock": threading.Lock()})
-    assert "options" in capfd.readouterr().err
-    model.activation, model.pair, state.options = torch.tanh, (model.pair[0], 1), {}
-    state.commit()
-    assert "model.ticks, model.activation, model.pair" in capfd.readouterr().err
+    with pytest.raises(CheckpointError, match="options"):
+        hvd.State("state", model=model, options={"lock": threading.Lock()})
+    names = ["model.ticks", "model.activation", "model.pair"]
+    states = [hvd.State(str(count), model=model, ignore=names[:count]) for count in range(4)]
+    assert states[0].commit()  # nothing has changed yet
+    model.activation, model.pair = torch.tanh, (model.pair[0], next(model.ticks) + 1)
+    for state, name in zip(states, names, strict=False):
+        with pytest.raises(CheckpointError, match=name):
+            state.commit()
+    assert states[3].commit()
 
 
 def test_subclasses_of_numbers_are_saved_and_edited_ones_are_kept():

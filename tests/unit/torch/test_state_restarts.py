@@ -63,23 +63,20 @@ def test_a_generator_subclass_is_restored_in_place(tmp_path, base, capsys):
     assert "separate argument" in caught.value.remedy
 
 
-@pytest.mark.parametrize("has_flag", [False, True])
-def test_a_restart_after_an_early_stop_warns_or_stays_finished(has_flag, tmp_path, capsys):
-    def run():
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_loop_that_was_left_stays_finished_until_its_range_changes(commits, tmp_path):
+    def run(epochs):
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        state, trained, flag = State(tmp_path, model=model, optimizer=optimizer), [], False
-        for epoch in state.loop(range(6), variables=lambda: flag):  # noqa: B023
-            if flag:
-                break
+        state = State(tmp_path, model=model, optimizer=optimizer, ignore=["trained"])
+        trained = []
+        for epoch in state.loop(range(epochs)):
             optimizer.step()
             trained.append(epoch)
             if epoch == 2:
-                flag = has_flag
                 break
-        state.commit()
-        return trained, capsys.readouterr().err.count("with break")
+        if commits:
+            state.commit()
+        return trained
 
-    assert run() == ([0, 1, 2], 0)
-    assert run() == (([], 0) if has_flag else ([3, 4, 5], 1))
-    assert run() == ([], 0)
+    assert [run(epochs) for epochs in (6, 6, 6, 5, 5)] == [[0, 1, 2], [], [], [3, 4], []]

@@ -19,7 +19,8 @@ from torch.nn.parameter import is_lazy
 
 from mpidl.nn.torch.snapshot.codec import can_encode
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
-from mpidl.nn.torch.snapshot.walk import BOOKKEEPING, Entry, Path, Walk, is_buffer, is_iterator
+from mpidl.nn.torch.snapshot.iterators import has_advanced, is_iterator, position_of
+from mpidl.nn.torch.snapshot.walk import BOOKKEEPING, Entry, Path, Walk, is_buffer
 from mpidl.patches import private
 from mpidl.patches.untraced import COMPILER_PACKAGE
 from mpidl.usercode.inspection import ObjectView, is_a, is_function_or_class, items_of, plain_scalar
@@ -131,6 +132,8 @@ class HiddenState:
         self._shapes = {place: _shape_of(value) for place, value in self._initial.values.items()}
         self._outlines = {place: _outline(value) for place, value in self._initial.values.items()}
         self._trainable = self._flags()
+        opaque = self._initial.opaque.items()
+        self._positions = {p: position_of(it.value) for p, it in opaque if is_iterator(it.value)}
 
     def _flags(self) -> dict[str, bool]:
         return {name: tensor.requires_grad for name, tensor in self._module.named_parameters()}
@@ -170,7 +173,7 @@ class HiddenState:
         """Return whether constructing the module fails to recreate an unserializable attribute."""
         initial, value = self._initial.opaque.get(place), entry.value
         if is_iterator(value):
-            return True
+            return has_advanced(self._positions.get(place, []), position_of(value))
         if initial is None:
             return not callable(value)  # wrappers and hooks add functions to a module
         if entry.kind == "structure" and not is_a(value, tuple):  # it is saved item by item

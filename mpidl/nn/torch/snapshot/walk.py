@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
@@ -66,11 +65,6 @@ def is_mutable(value: Any) -> bool:
     """Return whether a value is data that can change in place, so that its identity matters."""
     kinds = (torch.Tensor, np.ndarray, dict, list, set, deque)
     return is_a(value, kinds) or generators.can_create(value)
-
-
-def is_iterator(value: Any) -> bool:
-    """Return whether a value is an iterator, whose position cannot be saved. Files do not count."""
-    return is_a(value, Iterator) and not is_a(value, io.IOBase)
 
 
 class _ExtraState(ObjectView):

@@ -19,6 +19,7 @@ from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files.decoding import decode_msgpack
 from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.inplace import restore_into
+from mpidl.nn.torch.snapshot.iterators import is_iterator
 from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.nn.torch.snapshot.walk import (
     EXTRA_STATE,
@@ -27,7 +28,6 @@ from mpidl.nn.torch.snapshot.walk import (
     Path,
     Walk,
     display_name,
-    is_iterator,
     is_mutable,
 )
 from mpidl.usercode.inspection import is_a, items_of, size_of

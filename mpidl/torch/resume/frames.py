@@ -1,0 +1,116 @@
+"""Reads and assigns the variables of the frame that runs a loop.
+
+This module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import dis
+import inspect
+import sys
+from types import FrameType
+from typing import Any
+
+_HAS_PROXY = sys.version_info >= (3, 13)  # `f_locals` writes through to the frame (PEP 667)
+_VARIABLE_KINDS = ("FAST", "NAME", "GLOBAL", "DEREF")
+
+
+def script_frame() -> FrameType:
+    """Return the innermost frame that belongs neither to mpidl nor to a wrapper such as tqdm."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and (
+        str(frame.f_globals.get("__name__")).startswith("mpidl.")
+        or frame.f_code.co_flags & inspect.CO_GENERATOR
+        or frame.f_code.co_name == "__next__"
+    ):
+        frame = frame.f_back
+    return frame
+
+
+class FrameReference:
+    """A weak reference to a running frame, which Python does not provide.
+
+    A strong one would keep an iterator in the frame's variables alive after the function returns.
+    """
+
+    def __init__(self, frame: FrameType) -> None:
+        self._id = id(frame)
+        self._code = frame.f_code
+        self.globals = frame.f_globals
+
+    def find(self) -> FrameType | None:
+        """Return the frame, or None if it is not among the callers."""
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None and (id(frame) != self._id or frame.f_code is not self._code):
+            frame = frame.f_back
+        return frame
+
+    def view(self) -> FrameView:
+        """Return the variables; only the global ones if the frame has returned."""
+        return FrameView(self.find(), self.globals)
+
+    def is_leaving_loop(self) -> bool:
+        """Return whether `break` or `return`, and not an exception, is discarding an iterator.
+
+        A generator receives `GeneratorExit` in both cases, but only these statements have an
+        instruction that pops the iterator.
+        """
+        frame = self.find()
+        if frame is None:
+            return False
+        return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
+
+
+def first_uses(frame: FrameType, *, after_loop: bool) -> dict[str, bool]:
+    """Return whether each variable's first use is a read, in or after the `for` that is running."""
+    start = frame.f_lasti
+    is_read: dict[str, bool] = {}
+    for instruction in dis.get_instructions(frame.f_code):
+        name = instruction.opname
+        if instruction.offset == frame.f_lasti and name == "FOR_ITER" and after_loop:
+            start = instruction.argval
+        is_variable = name.startswith(("LOAD_", "STORE_")) and name.split("_")[1] in _VARIABLE_KINDS
+        if instruction.offset >= start and is_variable:
+            # An instruction such as STORE_FAST_LOAD_FAST has two operands.
+            actions = [word for word in name.split("_") if word in ("LOAD", "STORE")]
+            operands = instruction.argval if len(actions) > 1 else [instruction.argval]
+            for action, operand in zip(actions, operands, strict=True):
+                is_read.setdefault(operand, action == "LOAD" and not name.endswith("CLEAR"))
+    return is_read
+
+
+class FrameView(dict[str, Any]):
+    """A copy of the global and local variables of a frame, with a method that assigns them.
+
+    Attributes:
+        local_names: The local variables of a function, whether they are assigned or not.
+    """
+
+    def __init__(self, frame: FrameType | None, global_values: dict[str, Any]) -> None:
+        self._frame = frame
+        self._globals = global_values
+        self.local_names: set[str] = set()
+        local: Any = {} if frame is None else frame.f_locals
+        if frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:  # a function
+            code = frame.f_code
+            self.local_names = {*code.co_varnames, *code.co_cellvars, *code.co_freevars}
+        variables = {name: it for name, it in global_values.items() if name not in self.local_names}
+        variables.update(local)
+        for name, value in variables.items():
+            # Besides Python's own names, this omits the temporaries of pytest's assertions.
+            if name.isidentifier() and not name.startswith("__") and value is not local:
+                self[name] = value
+        is_held = any(value is local for value in variables.values())  # as by `config = locals()`
+        if self.local_names and not _HAS_PROXY and not is_held:
+            local.clear()  # this copy would keep the tensors of a batch alive
+
+    def assign(self, name: str, value: Any) -> None:
+        """Set a variable."""
+        self[name] = value
+        if self._frame is None or name not in self.local_names:
+            self._globals[name] = value
+            return
+        self._frame.f_locals[name] = value
+        if not _HAS_PROXY:
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
