@@ -79,6 +79,7 @@ class CheckpointFingerprint(msgspec.Struct):
         second_rate: A digest of the learning rate in the step after that one.
         samples: Only for a script's latest own checkpoints.
         has_optimizer: Whether it is known to hold the state of an optimizer.
+        is_written: Whether a script's own write of it is known to have ended.
     """
 
     step: int
@@ -87,6 +88,7 @@ class CheckpointFingerprint(msgspec.Struct):
     second_rate: str = ""
     samples: SamplePosition | None = None
     has_optimizer: bool = False
+    is_written: bool = False
 
 
 class FingerprintHistory(msgspec.Struct):
@@ -261,11 +263,13 @@ def is_failed_restore(
     if checkpoint is None:
         return False
     lost = {name for name, matches in verdict.parts.items() if matches is False}
-    if WEIGHTS in lost:
-        if verdict.step:  # without a later fingerprint, the script may have changed them itself
-            return has_initial_weights or bool(checkpoint.at_next_step)
-        # A job that was killed during its first save has nothing to restore.
-        return len(history.checkpoints) > 1 or bool(checkpoint.at_next_step)
+    # A job may be killed during its first save. After `State` has restored the weights, the script
+    # may change them on purpose.
+    is_certain = checkpoint.is_written or checkpoint.at_next_step or len(history.checkpoints) > 1
+    if WEIGHTS in lost and (is_certain or (verdict.step and has_initial_weights)):
+        return True
+    if not verdict.step:
+        return False
     return checkpoint.has_optimizer and bool(lost & {OPTIMIZER, RATE, SCHEDULE, ORDER, BEST_SCORES})
 
 

@@ -146,16 +146,25 @@ class ScriptVerification:
 
             @wraps(original)
             def write(*args: Any, **options: Any) -> Any:
-                if self._is_training_thread() and not self.is_paused:
-                    with self.verifier.guarded():
-                        if args and is_checkpoint(args[0]):
-                            self.verifier.note_save()
-                        if args and self.verifier.is_saving and _holds_optimizer(args[0]):
-                            self.verifier.history.checkpoints[-1].has_optimizer = True
-                            self.store()
-                return original(*args, **options)
+                if not args or self.is_paused or not self._is_training_thread():
+                    return original(*args, **options)
+                with self.verifier.guarded():
+                    if is_checkpoint(args[0]):
+                        self.verifier.note_save()
+                result = original(*args, **options)
+                with self.verifier.guarded():
+                    self._note_written(args[0])
+                return result
 
             patch.replace_permanently(write)
+
+    def _note_written(self, value: object) -> None:
+        for checkpoint in self.verifier.history.checkpoints[-1:] if self.verifier.is_saving else ():
+            before = checkpoint.is_written, checkpoint.has_optimizer
+            checkpoint.is_written = True
+            checkpoint.has_optimizer |= _holds_optimizer(value)
+            if before != (True, checkpoint.has_optimizer):
+                self.store()
 
     def _is_checkpoint(self, value: object) -> bool:
         from mpidl.launch.verify.fingerprints import holds_weights

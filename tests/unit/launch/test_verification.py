@@ -9,6 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.launch import observer  # noqa: E402
 from mpidl.launch.verify import script, verifier  # noqa: E402
 from mpidl.observe.verification import read_verification, store_finding  # noqa: E402
@@ -195,17 +196,31 @@ def test_correct_script_gets_one_line_and_no_warning(job, kind, end):
         (TwoOptimizers, ["second"], ": optimizer NOT"),
     ],
 )
-def test_planted_loss_is_named(job, kind, omit, lost, end):
+def test_planted_loss_stops_the_job(job, kind, omit, lost, end, monkeypatch):
     job(kind, 0, end)
     gc.freeze()
+    with pytest.raises(CheckpointError, match=lost):
+        job(kind, SAVED, 12, omit=omit, seed=1)
+    gc.freeze()
+    monkeypatch.setenv("MPIDL_ACCEPT_RESTART", "1")
     assert lost in job(kind, SAVED, 12, omit=omit, seed=1)[-1]
 
 
 @pytest.mark.parametrize("seed", [0, 1])
-def test_start_from_step_0_is_named(job, seed):
+def test_start_from_step_0_stops_the_job(job, seed):
     job(Plain, 0, SAVED)
-    (line,) = job(Plain, 0, 3, seed=seed)
-    assert "step 0" in line and "NOT" in line
+    with pytest.raises(CheckpointError, match="step 0"):
+        job(Plain, 0, 3, seed=seed)
+
+
+def test_script_that_saves_no_optimizer_continues(job):
+    class Partial(Plain):
+        def save(self, path):
+            torch.save({"net": self.net.state_dict()}, path)
+
+    job(Partial, 0, SAVED + 3)
+    gc.freeze()
+    assert "NOT restored; weights match" in job(Partial, SAVED, 12, seed=1)[0]
 
 
 def test_restart_without_a_fingerprint_is_not_verified(job, tmp_path):

@@ -32,7 +32,7 @@ def checkpoints(tmp_path):
 
 @pytest.mark.parametrize("pattern", ["*.ckpt", "mpidl-*"])
 def test_a_truncated_checkpoint_is_skipped_and_kept(checkpoints, pattern):
-    checkpoints.begin(0, torch.nn.Identity(), None)
+    checkpoints.begin(0, torch.nn.Identity(), None, lambda: None)
     for step in 1, 2:
         checkpoints.write_rank_state(step, {})
         torch.save(torch.ones(9), checkpoints.path_of(step) / "model.ckpt")
@@ -45,7 +45,7 @@ def test_a_truncated_checkpoint_is_skipped_and_kept(checkpoints, pattern):
 
 
 def test_nan_weights_are_not_saved(checkpoints):
-    checkpoints.begin(0, module := torch.nn.Linear(1, 1), None)
+    checkpoints.begin(0, module := torch.nn.Linear(1, 1), None, lambda: None)
     assert checkpoints.is_due(1)
     module.bias.data.fill_(torch.nan)
     assert not checkpoints.is_due(2)
