@@ -136,7 +136,7 @@ def resume_toolkit(run):
 
 
 def resume_state(run):
-    result = run("env python programs/state_loop.py loop 0.3")
+    result = run("env MPIDL_ACCEPT_RESTART=1 python programs/state_loop.py loop 0.3")
     return result | {"names the edit": "0.3" in result["log"]}
 
 
