@@ -87,4 +87,4 @@ def _has_recipe(config: Config) -> bool:
 
 def _can_save_at_any_step(config: Config) -> bool:
     """Return whether the strategy is built in. A custom one may depend on when it is saved."""
-    return config.sync.chosen.__module__.startswith("mpidl.")
+    return str(config.sync.chosen.__module__).startswith("mpidl.")

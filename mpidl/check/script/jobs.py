@@ -243,6 +243,7 @@ class ScriptTrial:
         )
         launch = [sys.executable, "-P", "-m", "mpidl", "launch", "--run-dir", str(folder / "run")]
         launch += ["--nproc-per-node", str(self._command.ranks)]
+        launch += ["--resume"]  # the arguments of a restart differ, and the folder is a copy
         job = JobRecords()
         with (folder / "output").open("wb") as output:
             process = subprocess.Popen(
