@@ -20,6 +20,7 @@ pytestmark = pytest.mark.static
 FILE, FUNCTION, PARAMETERS, COLUMNS = 700, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
 FINE_TUNED = ROOT / "mpidl/finetune/modules.py"  # its classes are models too
+GROWN_METHODS = {"iterate_epochs": 10}  # its released arguments, `ignore` and `accept_changes`
 # The limits of constructors whose released arguments have gained one, such as `pad_mode` or `comm`
 GROWN_CONSTRUCTORS = {
     ROOT / "mpidl/nn/layers/conv.py": 9,
@@ -116,8 +117,8 @@ def test_functions_have_few_parameters() -> None:
         if path.relative_to(ROOT).parts[0] in ("mpidl", "scripts")
         and path.relative_to(ROOT).parts[1] != "backend"
         for name, (_, count) in outline(path).functions.items()
-        if count
-        > (GROWN_CONSTRUCTORS.get(path, PARAMETERS) if name.endswith("__init__") else PARAMETERS)
+        if count > GROWN_METHODS.get(name.split()[-1], PARAMETERS)
+        and not (name.endswith("__init__") and count <= GROWN_CONSTRUCTORS.get(path, 0))
     }
     assert found == {}
 
