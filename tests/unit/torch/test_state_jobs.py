@@ -244,3 +244,15 @@ def test_generators_and_workers_that_cannot_resume_are_named(tmp_path, capfd):
     model.noise = np.random.default_rng(0)
     State(tmp_path, model=model).restore()
     assert "random generators <model>.noise" in capfd.readouterr().err
+
+
+def test_a_rank_keeps_its_new_share_of_the_samples(tmp_path, run_job):
+    def run(size, epochs, rank):
+        rows, best = list(range(rank, 6, size)), 9
+        for epoch in State(tmp_path).loop(range(epochs)):
+            rows.reverse()
+            best = min(best, epoch)
+        return sorted(rows), best
+
+    run_job(2, lambda rank: run(2, 1, rank))
+    assert run_job(3, lambda rank: run(3, 2, rank)) == [([0, 3], 0), ([1, 4], 0), ([2, 5], 0)]
