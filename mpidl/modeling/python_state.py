@@ -18,7 +18,7 @@ from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
-from mpidl.errors import FrozenWeightsError
+from mpidl.errors import CheckpointError, FrozenWeightsError
 from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.nn import FlatParameters, Loss, Model
@@ -226,6 +226,7 @@ class PythonReplicas:
         has_modules: Whether the model contains a PyTorch module.
         contributors: The ranks whose buffers are averaged.
         unfrozen: Names in the flat state that an optimizer updates, which needs no warning.
+        ignored: Names of the iterators that a restart may reset; None if nothing resumes.
         constants: The frozen parameters that have not changed.
         is_private: Training is differentially private, so checkpoints get only the Python state
             from before the first pass: attributes may hold samples or their activations.
@@ -250,6 +251,7 @@ class PythonReplicas:
         self.constants = ConstantState(model.parameters)
         self.is_private = False
         self.unfrozen: Container[str] = ()
+        self.ignored: Container[str] | None = None
         self._named: set[tuple[str, str]] = set()
 
     @property
@@ -311,8 +313,7 @@ class PythonReplicas:
         """
         if not self._holders:
             return
-        with self._context.fail_together("saving the state of the module"):
-            exports = {name: holder.export_state() for name, holder in self._holders.items()}
+        exports = self._export_all()
         self.constants.check(self.unfrozen)
         checksums = self._checksums()
         for name, export in exports.items():
@@ -337,6 +338,19 @@ class PythonReplicas:
             names = self._merge_buffers(name, buffers, source, self._group)
             names += self._copy_state(name, exports[name], source) if flag else []
             self._warn(name, "ranks", names, _RANKS.format(source=source))
+
+    def _export_all(self) -> dict[str, Export]:
+        """Return the state of each module and loss, or raise if it is incomplete. Collective."""
+        with self._context.fail_together("saving the state of the module"):
+            exports = {name: holder.export_state() for name, holder in self._holders.items()}
+            for name in (name for export in exports.values() for name in export.advanced):
+                if self.ignored is not None and name not in self.ignored:
+                    raise CheckpointError(
+                        f"training advances the iterator {name}, whose position cannot be saved",
+                        remedy="count in an integer or a buffer. If a restart may reset it, set "
+                        f'checkpoint.ignore = ["{name}"]',
+                    )
+        return exports
 
     def _merge_buffers(self, layer: str, names: list[str], source: int, group: Group) -> list[str]:
         names = [name for name in names if name.startswith(f"{layer}.")]
@@ -379,14 +393,17 @@ class PythonReplicas:
     def warn_at_start(self, micro_batches: int) -> None:
         """Log warnings about the problems that each module's initial test pass has found.
 
+        Collective. An iterator that this pass has advanced is an error.
+
         Args:
             micro_batches: The number of micro-batches of this rank in a step.
         """
         self._micro_batches = micro_batches
+        exports = self._export_all() if self._holders else {}
         for name, holder in self._holders.items():
             for text in holder.warnings(self._context.size) if self._context.is_root else ():
                 logger.warning(f"{holder.title}: {text}")
-            self._warn(name, "lost", holder.export_state().lost, _LOST)
+            self._warn(name, "lost", exports[name].lost, _LOST)
             self._warn_advancing(name, holder.advancing)
 
     def _warn_of_changes(self, name: str, export: Export, checksums: dict[str, int]) -> None:

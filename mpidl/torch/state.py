@@ -42,7 +42,7 @@ from mpidl.torch.resume.edits import OptimizerEdits
 from mpidl.torch.resume.group import gloo_context, is_first_rank, loop_context
 from mpidl.torch.resume.loaders import LoaderStates, reject_persistent_workers
 from mpidl.torch.resume.loop import LoopAction, ResumableLoop
-from mpidl.torch.resume.position import EpochPosition, Epochs, SizedIterator
+from mpidl.torch.resume.position import EpochPosition, Epochs, LoopIterator, SizedIterator
 from mpidl.torch.resume.variables import LoopVariables
 from mpidl.torch.resume.verification import LoopVerification, NanWatch, saving_with_fingerprint
 from mpidl.torch.resume.writer import CommitWriter, fits_safely, join_commits
@@ -240,7 +240,7 @@ class State:
         self._loop = loop
         if loop.is_over and self._context.is_root:
             logger.notice("an earlier job has left the loop; to train on, change its range")
-        return SizedIterator(self._run(loop, remaining, items), remaining)
+        return LoopIterator(self._run(loop, remaining, items), remaining)
 
     def _require_untrained(self, items: object) -> None:
         """Raise if a checkpoint has trained, but does not record which items are finished."""

@@ -287,7 +287,7 @@ def assemble_on(
         step, evaluator, rate = build_custom_step(config, pieces)
     else:
         step, evaluator, rate = build_standard_step(config, pieces, teacher, division)
-    _track_python_state(step, evaluator, private is not None)
+    _track_python_state(step, evaluator, private is not None, config.checkpoint.ignore)
     with context.fail_together("building the optimizer"):
         ema = build_ema(config, step, evaluator)
     return Parts(
@@ -335,7 +335,9 @@ def _divide_ranks(config: Config, context: Context) -> Division | None:
     return divide_ranks(config.parallel, context)
 
 
-def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_private: bool) -> None:
+def _track_python_state(
+    step: TrainingStep, evaluator: Evaluator | None, is_private: bool, ignored: tuple[str, ...]
+) -> None:
     """Keep the Python attributes of the user's modules and loss equal on all ranks.
 
     Logs a warning for state that may differ from training in a single process.
@@ -343,6 +345,7 @@ def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_priv
     replicas = step.shared.python
     replicas.unfrozen = step.dynamic.unfrozen.optimizers
     replicas.is_private = is_private
+    replicas.ignored = ignored
     replicas.check_evaluation(is_needed=evaluator is not None)
     replicas.warn_at_start(step.micro_batches)
     if evaluator is not None:

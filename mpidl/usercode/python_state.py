@@ -19,11 +19,13 @@ class Export:
         data: What `PythonState.import_state` takes; empty if construction reproduces the state.
         values: The encoded form of each saved attribute, by name, for comparisons.
         lost: Names of state that cannot be saved.
+        advanced: The iterators among them that have advanced.
     """
 
     data: bytes = b""
     values: Mapping[str, bytes] = field(default_factory=dict)
     lost: tuple[str, ...] = ()
+    advanced: tuple[str, ...] = ()
 
 
 class PythonState(ABC):

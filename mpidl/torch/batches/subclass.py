@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from mpidl.log import logger
+from mpidl.errors import CheckpointError
 from mpidl.torch.batches.samples import pack_generators, unpack_generators
 from mpidl.torch.resume import sources
 from mpidl.usercode import generators
@@ -49,17 +49,17 @@ class SubclassState:
     def __init__(self, base: type[DataLoader]) -> None:
         self._base = base
         self._start: dict[str, Any] | None = None
-        self._has_warned = False
         self.has_iterator = base.__iter__ is not DataLoader.__iter__
 
     def capture(self, loader: DataLoader) -> dict[str, Any]:
         """Return the current state, and the state at the start of the latest epoch."""
         current = self._pack(loader)
-        if current is None and loader.epochs_begun and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                f"cannot save the state_dict of {self._base.__name__}. To resume exactly, return "
-                "only tensors, arrays and plain values from it"
+        if current is None and loader.epochs_begun:
+            raise CheckpointError(
+                f"cannot save the state_dict of {self._base.__name__}",
+                where="mpidl.torch.resumable",
+                remedy="return only tensors, arrays and plain values from it, and omit what a "
+                "restart may lose",
             )
         return {"current": current, "start": self._start}
 

@@ -1,7 +1,4 @@
-"""Reads and assigns the variables of the frame that runs a loop.
-
-This module needs only the standard library.
-"""
+"""Reads and assigns the variables of the frame that runs a loop."""
 
 from __future__ import annotations
 
@@ -11,6 +8,8 @@ import inspect
 import sys
 from types import FrameType
 from typing import Any
+
+from mpidl.usercode.loop_exit import is_leaving_loop
 
 _HAS_PROXY = sys.version_info >= (3, 13)  # `f_locals` writes through to the frame (PEP 667)
 _VARIABLE_KINDS = ("FAST", "NAME", "GLOBAL", "DEREF")
@@ -51,15 +50,9 @@ class FrameReference:
         return FrameView(self.find(), self.globals)
 
     def is_leaving_loop(self) -> bool:
-        """Return whether `break` or `return`, and not an exception, is discarding an iterator.
-
-        A generator receives `GeneratorExit` in both cases, but only these statements have an
-        instruction that pops the iterator.
-        """
+        """Return whether the frame is executing a `break` or a `return` within a loop."""
         frame = self.find()
-        if frame is None:
-            return False
-        return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
+        return frame is not None and is_leaving_loop(frame)
 
 
 def first_uses(frame: FrameType, *, after_loop: bool) -> dict[str, bool]:

@@ -6,6 +6,7 @@ holds the position, and otherwise replays the epoch from its start.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
@@ -73,6 +74,21 @@ class SizedIterator(Generic[T]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_source"), name)
+
+
+class LoopIterator(SizedIterator[T]):
+    """The result of `State.loop`.
+
+    A progress bar in a variable keeps this object alive after `break`, but closes the generator
+    that reads it. The loop then ends with that generator.
+    """
+
+    def __iter__(self) -> Iterator[T]:
+        is_for_bar = str(sys._getframe(1).f_globals.get("__name__")).startswith("tqdm.")
+        return self._delegate() if is_for_bar else self
+
+    def _delegate(self) -> Iterator[T]:
+        yield from self._iterator
 
 
 def _without_progress_bars(iterable: Any) -> Any:

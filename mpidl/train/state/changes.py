@@ -43,6 +43,7 @@ def settings_to_store(config: Config) -> dict[str, Any]:
         del tree["model"]["allow_pickle"]
     del tree["train"]["callbacks"]
     del tree["checkpoint"]["accept_changes"]
+    del tree["checkpoint"]["ignore"]
     return tree
 
 

@@ -220,3 +220,13 @@ def test_a_failed_commit_after_break_fails_the_process(tmp_path, monkeypatch):
         state.value = object()
         break
     assert len(errors) == 1
+
+
+def test_break_commits_through_a_progress_bar_in_a_variable(tmp_path):
+    tqdm = pytest.importorskip("tqdm").tqdm
+    bar = tqdm(State(tmp_path).loop(range(5)))
+    for item in bar:
+        if item == 1:
+            break
+    assert len(list(tmp_path.glob("*.h5"))) == 1
+    assert not list(State(tmp_path).loop(range(5)))

@@ -130,3 +130,41 @@ def test_subclasses_of_numbers_are_saved_and_edited_ones_are_kept():
     state = build(0.25)
     assert state.restore() and state.optimizer.param_groups[0]["lr"] == 0.5
     assert state.model.options == {"rate": 0.25, "steps": 3} and type(state.model.gain) is Number
+
+
+COUNTING = """
+import itertools
+import torch
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear = torch.nn.Linear({}, {})
+        self.idle, self.ticks = itertools.count(), itertools.count()
+
+    def forward(self, x):
+        return self.linear(x) * (1 + next(self.ticks) % 2 if self.training else 1)
+"""
+
+
+@pytest.mark.ci
+def test_a_run_stops_for_an_iterator_that_advances(settings, tmp_path, capfd):
+    (tmp_path / "counting.py").write_text(COUNTING.format(X.shape[1], Y.shape[1]))
+    command = ["train", settings, "--set", "model.name=counting.py:Net"]
+    assert main(command) != 0
+    assert 'checkpoint.ignore = ["ticks"]' in capfd.readouterr().err
+    assert not list(tmp_path.glob("run/checkpoints/*.h5"))
+    assert main([*command, "--set", 'checkpoint.ignore=["ticks"]']) == 0
+
+
+def test_an_edited_rate_is_kept_and_a_drawn_one_is_restored():
+    def build(rate):
+        model = torch.nn.Dropout(rate)
+        model.drawn = float(torch.rand(1))
+        return hvd.State("state", model=model)
+
+    state = build(0.5)
+    state.commit()
+    drawn = state.model.drawn
+    state = build(0.25)
+    assert state.restore() and (state.model.p, state.model.drawn) == (0.25, drawn)

@@ -227,7 +227,9 @@ def _may_be_drawn(value: Any, same_ranks: bool) -> bool:
     """Return whether a value consists of numbers that `__init__` may have drawn at random."""
     if isinstance(value, list | tuple):
         return all(type(item) in (int, float) for item in value)
-    return type(value) is float or (type(value) is int and same_ranks)
+    if type(value) is float:  # a short number was typed, and may have been edited
+        return value != float(f"{value:.6g}")
+    return type(value) is int and same_ranks
 
 
 def _fields_of(value: Any) -> Any:

@@ -19,7 +19,7 @@ from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files.decoding import decode_msgpack
 from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.inplace import restore_into
-from mpidl.nn.torch.snapshot.iterators import is_iterator
+from mpidl.nn.torch.snapshot.iterators import has_advanced, is_iterator, position_of
 from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.nn.torch.snapshot.walk import (
     EXTRA_STATE,
@@ -96,6 +96,8 @@ class Attributes:
         self._known = KnownCode([*values, *structures])
         self.initial = self.records(self.entries)
         self.unstable: frozenset[Path] = frozenset()
+        entries = self.entries.items()
+        self._positions = {p: position_of(it.value) for p, it in entries if is_iterator(it.value)}
 
     def records(self, entries: dict[Path, Entry]) -> Records:
         """Return the saved form (`EntryRecord`) of each of these attributes."""
@@ -220,6 +222,12 @@ class Attributes:
             elif is_iterator(entry.value):
                 yield display_name(path)
 
+    def advanced_iterators(self) -> Iterator[str]:
+        """Yield the names of the iterators that have advanced since the object was constructed."""
+        for path, position in self._positions.items():
+            if has_advanced(position, position_of(self.entries[path].value)):
+                yield display_name(path)
+
     def is_restorable(self, change: Change) -> bool:
         """Return whether `restore` can apply a change to a newly constructed object."""
         entry = self.entries.get(change.path)
@@ -284,6 +292,7 @@ def export_state(
         data=msgspec.msgpack.encode(saved) if saved != SavedState() else b"",
         values={display_name(change.path): msgspec.msgpack.encode(change) for change in kept},
         lost=(*attributes.untracked(), *(display_name(change.path) for change in lost)),
+        advanced=tuple(attributes.advanced_iterators()),
     )
 
 
