@@ -7,15 +7,20 @@ export MPIDL_VENV := $(VENV)
 
 # A laptop, a container or CI may have fewer cores than ranks, and may run as root: that is set
 # here, not in the library.
-# btl=^ofi: not used on one machine, but closing it takes Open MPI a second at each start.
-MPI_ENV := OMPI_MCA_mpi_yield_when_idle=1 OMPI_MCA_btl=^ofi \
+# btl=^ofi: not used on one machine, but closing it takes PyPI's Open MPI a second at each start.
+# A site's Open MPI keeps its own exclusions. Versions 4 and 5 differ in how they oversubscribe.
+MPI_ENV := OMPI_MCA_mpi_yield_when_idle=1 \
+           $(if $(wildcard $(VENV)/bin/mpirun),OMPI_MCA_btl=$(or $(OMPI_MCA_btl),^ofi)) \
+           OMPI_MCA_rmaps_base_oversubscribe=1 \
            PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe \
            $(if $(filter 0,$(shell id -u)), \
              OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1)
 export MPI_ENV
 RANKS ?= 2
-LIMIT ?= 900
-LAUNCHER := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun
+# Seconds; your own configuration has no limit.
+LIMIT ?= $(if $(CONFIG),0,900)
+STARTER := $(if $(shell PATH='$(PATH)' type -P mpirun),mpirun,scripts/mpirun.sh)
+LAUNCHER := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) $(STARTER)
 MPIRUN := $(LAUNCHER) -n $(RANKS)
 EXPLICIT_RANKS := $(if $(filter file,$(origin RANKS)),,$(RANKS))
 SAMPLE := data/fashion-mnist
@@ -64,18 +69,19 @@ data/digits/train/manifest.json: mpidl/data/schema/manifest.py | setup-run
 # Only this machine's kernels are compiled before the run; a cluster gets the other levels after it.
 # Status 3 of fashion_mnist.py means that no source is available.
 MAKE_NEXT = $(MAKE) --no-print-directory -o setup-run
+TRAIN_SAMPLE = $(MAKE_NEXT) train-config IS_SAMPLE=1 LIMIT=$(LIMIT)
 train: KERNEL_LEVELS = native
 train: setup-run ## train the sample CNN on all GPUs, or on 2 CPU ranks (RANKS, CONFIG, USE_GPUS=0)
 	+@if [ -n '$(CONFIG)' ]; then $(MAKE_NEXT) train-config; \
 	elif $(MAKE_NEXT) -q shards || $(PY) scripts/fashion_mnist.py >/dev/null; then \
-	  $(MAKE_NEXT) train-config CONFIG=examples/fashion-mnist/cnn.toml; \
+	  $(TRAIN_SAMPLE) CONFIG=examples/fashion-mnist/cnn.toml; \
 	elif [ $$? = 3 ]; then \
 	  echo "[data] training on scikit-learn's 1,797 handwritten digits instead"; \
-	  $(MAKE_NEXT) train-config CONFIG=examples/digits/run.toml; \
+	  $(TRAIN_SAMPLE) CONFIG=examples/digits/run.toml; \
 	else exit 1; fi
 	@scripts/setup.sh run
 
-if_config_reads = $(if $(CONFIG),$(shell grep -qs '$(1)' $(CONFIG) && echo $(2)))
+if_config_reads = $(if $(CONFIG),$(shell grep -qs '$(1)' $(firstword $(CONFIG)) && echo $(2)))
 train-config: $(call if_config_reads,fashion-mnist,shards) \
               $(call if_config_reads,data/digits/train,data/digits/train/manifest.json)
 	@scripts/train.sh '$(CONFIG)' '$(EXPLICIT_RANKS)' $(LAUNCHER)

@@ -202,6 +202,7 @@ def neighbors() -> dict[int, bool]:
 _failure: Exception | None = None
 _hooks: list[Callable[[], None]] = []
 _last_hooks: list[Callable[[], None]] = []
+file_hooks: list[Callable[[], None]] = []  # close MPI's files, after all other hooks
 _thread_hooks: list[Callable[[], None]] = []
 adopted_polls: list[Callable[[], None]] = []  # of threads that `stop_in_finalize` has ended
 after_finalize: list[Callable[[], None]] = []  # these make no MPI call
@@ -374,6 +375,7 @@ def never_finalize() -> None:
     _finalizes = False
     _hooks.clear()  # some of them wait for other ranks
     _last_hooks.clear()
+    file_hooks.clear()
 
 
 def _disable_ucx_windows() -> None:
@@ -475,6 +477,8 @@ def _run_hooks(*, with_last: bool = True) -> None:
         _hooks.pop()()
     while with_last and _last_hooks:
         _last_hooks.pop()()
+    while with_last and file_hooks:
+        file_hooks.pop()()
     _ending = with_last  # otherwise the program's exit handlers follow, and may communicate
 
 

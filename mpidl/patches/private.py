@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from mpidl.patches.lookup import MissingName
+from mpidl.patches.lookup import MissingName, torch_at_least
 from mpidl.patches.lookup import find_name as _find
 
 _MODULE = torch.nn.Module()
@@ -196,7 +196,7 @@ def reduce_scatter_base(backend: Any) -> Any:
     return getattr(backend, "reduce_scatter_single", None) or backend._reduce_scatter_base
 
 
-def create_backend(kind: Any, store: Any, rank: int, size: int, timeout: Any) -> Any:
+def create_backend(kind: Any, store: Any, rank: int, size: int, timeout: Any, device: Any) -> Any:
     """Construct `ProcessGroupNCCL`, `ProcessGroupXCCL` or `ProcessGroupGloo`, as PyTorch does."""
     if kind.__name__ == "ProcessGroupGloo":
         return kind(store, rank, size, timeout=timeout)
@@ -204,7 +204,24 @@ def create_backend(kind: Any, store: Any, rank: int, size: int, timeout: Any) ->
         return kind(store, rank, size)
     options = kind.Options()
     options._timeout = timeout
+    if kind is getattr(torch.distributed, "ProcessGroupNCCL2", None):  # it ignores `set_device`
+        return kind(store, rank, size, options, device)
     return kind(store, rank, size, options)
+
+
+def set_default_backend(group: Any, name: str) -> Any:
+    """Give a Python process group the default backend that PyTorch's flight recorder asks for.
+
+    The backend has only a name, so a call that bypasses the group's methods still fails. The caller
+    must keep the result alive.
+    """
+    if not torch_at_least("2.15"):
+        return None
+    named = type("NamedBackend", (c10d_bindings.Backend,), {"getBackendName": lambda self: name})
+    backend = named(group.rank(), group.size())
+    group._register_backend(torch.device("cpu"), group.BackendType.CUSTOM, backend)
+    group._set_default_backend(group.BackendType.CUSTOM)
+    return backend
 
 
 def end_backend(backend: Any, *, abort: bool) -> None:

@@ -32,7 +32,7 @@ from tests.support.jobs.small_run import blobs, write  # noqa: E402
 from tests.support.pytorch.ddp import batch, network, train, weights  # noqa: E402
 from tests.support.pytorch.process_group import world  # noqa: E402, F401
 
-VERSIONS = os.environ.get("MPIDL_TEST_VERSIONS", "oldest 2.8@3.12 2.14@3.13").split()
+VERSIONS = os.environ.get("MPIDL_TEST_VERSIONS", "oldest 2.8@3.12 2.16@3.13").split()
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.usefixtures("world"),

@@ -96,7 +96,9 @@ class TensorCommunicator(nccl.SharedCommunicator):
         """Create the process group, and test it. Collective; `store.relay` must run meanwhile."""
         kind = getattr(c10d, collective_library(self.gpu)[1])
         with _nccl_settings():
-            self._group = private.create_backend(kind, self.store, self.rank, self.size, NO_TIMEOUT)
+            self._group = private.create_backend(
+                kind, self.store, self.rank, self.size, NO_TIMEOUT, self.gpu
+            )
         with TensorStream(self.gpu, new=True):  # a call that hangs must not block later work
             values = tensor_module(self.gpu).asarray(np.array([self.rank + 1]))
             self.all_reduce(values, "sum")

@@ -30,8 +30,26 @@ if not select.select([0], [], [], float(seconds))[0]:
         os.kill(int(process), signal.SIGKILL)
 """
 
+_open_files: list[MpioFileCloser] = []  # in the order of opening, which all ranks share
 
-_left_open: list[object] = []  # files that HDF5 closes when all ranks have ended
+
+def _close_open_files() -> None:
+    """Close the files that are open when all ranks have ended.
+
+    HDF5 does that in MPI_Finalize only if MPI was running when h5py was imported. Otherwise it
+    closes them afterward, and MPI aborts the job.
+    """
+    for closer in list(_open_files):
+        closer.close_at_exit()
+
+
+def avoid_lock_files() -> None:
+    """Keep Open MPI from creating a lock file beside each file, which a crash would leave there.
+
+    Only its shared file pointer between nodes needs that file, and mpidl uses no such pointer. Open
+    MPI reads the variable when the process first opens a file.
+    """
+    os.environ.setdefault("OMPI_MCA_sharedfp", "^lockedfile")
 
 
 @contextmanager
@@ -86,20 +104,30 @@ class MpioFileCloser:
             self._barrier = ClosingBarrier(context.comm, "Reader.close")
         self._finalizer = weakref.finalize(owner, self._close_dropped)
         self._finalizer.atexit = False
+        _open_files.append(self)
+        if _close_open_files not in mpi.file_hooks:
+            mpi.file_hooks.append(_close_open_files)
 
     def close(self) -> None:
         """Wait for all ranks, and close the file."""
         self._finalizer.detach()
+        if self in _open_files:
+            _open_files.remove(self)
         barrier, self._barrier = self._barrier, None
         with mpi_io_deadline(self._context, f"closing {self._path}", ends_job=False):
             if barrier is not None and not mpi.is_finalized:
                 barrier.wait()
             self._file.close()
 
+    def close_at_exit(self) -> None:
+        """Close the file without the barrier; the watchdog has already waited for all ranks."""
+        if os.getpid() == self._process:
+            self._barrier = None
+            self.close()
+
     def _close_dropped(self) -> None:
-        if has_stopped() or is_stop(sys.exception()) or os.getpid() != self._process:
-            _left_open.append(self._file)
-        elif not mpi.is_finalized:
+        is_ending = has_stopped() or is_stop(sys.exception()) or mpi.is_finalized
+        if not is_ending and os.getpid() == self._process:
             self.close()
 
 
@@ -110,6 +138,7 @@ class MpiFileWriter:
         self._path = path
         self._context = context
         MPI = mpi.load()
+        avoid_lock_files()
         with self._collectively("opening"):
             self._file = MPI.File.Open(context.comm, str(path), MPI.MODE_RDWR)
 

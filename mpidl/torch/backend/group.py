@@ -172,6 +172,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         self._has_warned = False
         self.unraised: list[BaseException] = []  # see `_with_native_work`
         self._group: Group | None = None
+        self._default_backend = private.set_default_backend(self, BACKEND)
 
     def connect(self, comm: Any, port: Port, *, threads: bool) -> None:
         """Set up the group's communicators. Collective. Not called in DataLoader workers.
