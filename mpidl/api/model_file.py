@@ -22,7 +22,6 @@ from mpidl.files.outages import retrying
 from mpidl.files.paths import expand_path
 from mpidl.inference.loaded import Replicated, open_run
 from mpidl.inference.trained_model import TrainedModel
-from mpidl.log import logger
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.replicas import (
@@ -52,16 +51,16 @@ def save_model(
         model: The model, with its layers, dtype, parameters and running statistics.
         normalization: The fields that the model was trained on (default: "x" and "y", unscaled).
         loss: The loss for `mpidl evaluate`. `CrossEntropy` makes the model a classifier.
-        comm: All ranks of this communicator call the function, and its rank 0 writes, with a
-            warning if their models or normalizations differ. Without it, each process that calls
-            the function writes its own model, one after another.
+        comm: All ranks of this communicator call the function, and its rank 0 writes. Their models
+            and normalizations must be equal. Without it, each process that calls the function
+            writes its own model, one after another.
 
     Returns:
         The path of the file.
 
     Raises:
         CheckpointError: The file cannot be written.
-        ConfigError: A layer cannot be described, or the parameters are sharded.
+        ConfigError: A layer cannot be described, the parameters are sharded, or replicas differ.
         NumericsError: A parameter is not finite.
 
     Example:
@@ -85,21 +84,23 @@ def save_model(
     else:
         with using_ranks(comm) as context:
             average_local_statistics(model, context)
+            _require_equal_replicas(file, describer, context)
             context.on_root(partial(_write, file, describer, context.alone()), f"saving {file}")
-            _warn_if_replicas_differ(file, describer, context)
     return file
 
 
-def _warn_if_replicas_differ(file: Path, describer: ModelDescriber, context: Context) -> None:
+def _require_equal_replicas(file: Path, describer: ModelDescriber, context: Context) -> None:
     if context.size == 1:
         return
     checksums = checksum_model(describer.model, describer.normalization)
-    if (text := describe_differences(checksums, context)) and context.is_root:
-        logger.warning(
-            f"the replicas differ, and {file} has only rank 0's: {text}\n  what to do: build the "
-            "model with comm=, give all ranks the same initial weights and normalization, and sum "
-            "the gradients in each step; to save independent models, give each its own file and "
-            "omit comm"
+    if text := describe_differences(checksums, context):
+        raise ConfigError(
+            f"the replicas differ, so one file cannot hold them: {text}",
+            file=file,
+            remedy="build the model with comm=, give all ranks the same initial weights and "
+            "normalization, and sum the gradients in each step; to save independent models, give "
+            "each its own file and omit comm",
+            agreed=True,
         )
 
 

@@ -55,6 +55,8 @@ class ExportCommand(Command, frozen=True):
         shard_mib: Maximum size of each safetensors file in a model's folder, in MiB.
         grid: Export a convolutional model to ONNX for this many points along each spatial axis, as
             in 36,68 for a subdomain with its halo (default: the training grid).
+        public_names: For a run with [privacy]: confirm that its categories and class names are
+            public, and export them.
     """
 
     ACCESS = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
@@ -73,11 +75,12 @@ class ExportCommand(Command, frozen=True):
     dtype: Annotated[str, OneOf(FOLDER_DTYPES, AUTO)] = AUTO
     shard_mib: Rate = SHARD_MIB
     grid: str = ""
+    public_names: bool = False
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
         from mpidl.data.opener.function import describe_expected_input
-        from mpidl.inference.export.preprocessing import warn_of_private_names
+        from mpidl.inference.export.preprocessing import refuse_private_names
         from mpidl.storage import current_operation
 
         context = init()
@@ -100,8 +103,9 @@ class ExportCommand(Command, frozen=True):
             ema = not self.raw_weights
             with exporter.open(self.checkpoint, context.alone(), ema=ema) as predictor:
                 self.audit.add_model(predictor.loaded.files)
+                if not self.public_names:
+                    refuse_private_names(predictor)
                 written = exporter.write(predictor)
-                warn_of_private_names(predictor)
                 if opener := predictor.spec.opener:
                     logger.notice(describe_expected_input(opener))
                 if (table := predictor.spec.fitted.table) and (table.ramps or table.is_limited):

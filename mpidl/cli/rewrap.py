@@ -13,7 +13,7 @@ from typing import Annotated
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
-from mpidl.errors import ConfigError, MpidlError, SecurityError
+from mpidl.errors import ConfigError, DataError, MpidlError, SecurityError
 from mpidl.log import logger
 
 
@@ -78,9 +78,10 @@ class RewrapCommand(Command, frozen=True):
                 "any more: check with 'mpidl verify', and sign again with 'mpidl sign'"
             )
         for folder in unfinished.leftovers:
-            logger.warning(
-                f"{folder} is unfinished, so it was skipped, and stays readable as before\n"
-                "  what to do: delete it unless a job is still writing it"
+            unfinished.errors[folder] = DataError(
+                "is unfinished, so it was skipped, and stays readable as before",
+                file=folder,
+                remedy="delete it unless a job is still writing it",
             )
         init().on_root(unfinished.reject, "looking for files")
         return {"recipients": recipients}

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.log import logger
+from mpidl.errors import DataError
 
 if TYPE_CHECKING:
     from mpidl.cli.sealed_paths import UnfinishedDatasets
@@ -69,16 +69,17 @@ class SealCommand(Command, frozen=True):
         )
         sealed = [str(path) for path, changed in done if changed]
         if self.out is None:
-            init().on_root(partial(self._report_plaintext, unfinished), "looking for files")
+            init().on_root(partial(self._reject_plaintext, unfinished), "looking for files")
         return {"sealed": sealed, "unchanged": len(done) - len(sealed), "damaged": damaged}
 
-    def _report_plaintext(self, unfinished: UnfinishedDatasets) -> None:
+    def _reject_plaintext(self, unfinished: UnfinishedDatasets) -> None:
         from mpidl.cli.sealed_paths import list_skipped_plaintext
 
         if files := list_skipped_plaintext(self.paths, unfinished):
-            logger.warning(
+            unfinished.errors[Path(files[0])] = DataError(
                 f"{len(files):,} hidden, linked or unfinished file(s) stay in plaintext, such as "
-                f"{', '.join(files[:3])}\n  what to do: delete them unless a job is still "
-                "writing them, or name them in this command"
+                f"{', '.join(files[:3])}",
+                remedy="delete them unless a job is still writing them, or name them in this "
+                "command; all other files are encrypted",
             )
         unfinished.reject()

@@ -172,7 +172,7 @@ class UnfinishedDatasets:
         return {*self.errors, *self.leftovers}
 
     def reject(self) -> None:
-        """Raise the error of the last dataset with commits, after logging the other errors."""
+        """Raise the error of the last skipped path, after logging the other errors."""
         if self.errors:
             *others, last = self.errors.values()
             for error in others:

@@ -50,4 +50,4 @@ class VerifyCommand(Command, frozen=True):
             "damaged": compared.damaged,
             "unverified": compared.unverified,
             "digest": verified.statement.subject[0].digest["sha256"],
-        }
+        } | ({"status": 1} if compared.damaged else {})

@@ -5,12 +5,11 @@ from __future__ import annotations
 import atexit
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from mpidl.comm import launcher
-from mpidl.errors import MpidlError, SecurityError
+from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.log import logger
 from mpidl.storage.journal import AuditedCommand, Journal
@@ -252,7 +251,7 @@ class Operation:
         """Check the permission to read datasets or data files, and audit the access.
 
         All code that opens data calls this. In a command or a run, the first rank checks for all.
-        In a program, each rank may open other data, so each one checks if its node has the keys.
+        In a program, each rank may open other data, so each one checks, and needs the keys.
         Only rank 0 writes audit records.
         """
         security = self.security
@@ -263,21 +262,7 @@ class Operation:
                 self.access.require_data(path)
                 self.record("data.opened", path)
             elif security.enforce_policy and not self.managed:
-                load = partial(self.access._load_policy, security.identity)
-                if self._has_keys("checked against the policy", load):
-                    self.access.require_data(path)
-
-    def _has_keys(self, purpose: str, load: Callable[[], object]) -> bool:
-        """Return whether `load` succeeds on this rank, and warn once if it does not."""
-        key = purpose, self.security
-        if key not in self._cache:
-            try:
-                load()
-                self._cache[key] = True
-            except MpidlError as error:
-                logger.shared_warning(f"the data that this rank opens are not {purpose}: {error}")
-                self._cache[key] = False
-        return bool(self._cache[key])
+                self.access.require_data(path)
 
     def authorize_model(self, path: Path, files: Sequence[Path] | None = None) -> None:
         """Check the permission to use a model and audit the use, unless the caller does both."""
@@ -338,8 +323,7 @@ def authorize_dataset(folder: Path, context: Context | None) -> None:
     security = operation.security
     if operation.managed or not security.audit.folder:
         return
-    leads_subset = context is not None and context.is_root and launcher.rank() != 0
-    if leads_subset and operation._has_keys("audited", partial(_open_journal, security)):
+    if context is not None and context.is_root and launcher.rank() != 0:
         operation.record("data.opened", folder)
 
 

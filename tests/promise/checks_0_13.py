@@ -75,13 +75,13 @@ def shard_like(run):
 
 
 def notice_damage(run):
-    def warns(folder):
-        return "manifest.sha256" in run(f"{READ} {folder}")["log"]
+    def warns(folder, status=0):
+        return "manifest.sha256" in run(f"{READ} {folder}", status=status)["log"]
 
     result = {"an append of 0.12.0 is reported": warns("written/mixed")}
     manifest = Path("data/cells/manifest.json")
     manifest.write_text(manifest.read_text().replace('"kg/kg"', '"kg/km"'))
-    result["a change is reported"] = warns(shutil.copytree(manifest.parent, "changed"))
+    result["a change is reported"] = warns(shutil.copytree(manifest.parent, "changed"), 1)
     Path("data/cells/manifest.sha256").unlink()
     result["it is reported without the file"] = warns(manifest.parent)
     shard = Path("data/energy/shard-00000.h5")

@@ -47,6 +47,7 @@ def _relocate(folder: Path) -> None:
                 shard["file"] = str(folder / "place" / Path(shard["file"]).name)
             os.utime(shard["file"], ns=(shard["mtime_ns"],) * 2)
         manifest.write_text(json.dumps(tree))
+        manifest.with_suffix(".sha256").unlink(missing_ok=True)
     for name in ("script", "submitted", "launched", "consent"):
         for file in (folder / name).rglob("*"):
             if file.is_file() and file.suffix not in (".flight", ".h5"):

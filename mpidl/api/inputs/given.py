@@ -30,7 +30,6 @@ from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.modeling.datasets import DatasetObject
 from mpidl.storage import current_operation
 
@@ -72,7 +71,7 @@ def place(
             agreed=True,
         )
     if folders is not None:
-        _compare_folders(folders, context, partitioned=bool(request.partitioned))
+        _compare_folders(folders, context)
         return folders
     assert given is not None
     stored = store_samples(given, wish, storage, context)
@@ -88,7 +87,7 @@ def place(
     return stored
 
 
-def _compare_folders(folders: SampleFolders, context: Context, *, partitioned: bool) -> None:
+def _compare_folders(folders: SampleFolders, context: Context) -> None:
     """Check that the ranks have the same datasets, since a run reads rank 0's. Collective."""
     digest = hashlib.sha256()
     with context.fail_together("comparing the datasets of the ranks"):
@@ -104,11 +103,7 @@ def _compare_folders(folders: SampleFolders, context: Context, *, partitioned: b
         "write the samples of all ranks into one folder with mpidl.data.ShardWriter, or pass "
         "arrays with partitioned=True; for a separate model on each rank, pass comm=MPI.COMM_SELF"
     )
-    if partitioned:
-        what += ", but partitioned=True cannot combine folders"
-        raise ConfigError(what, where="x", remedy=remedy, agreed=True)
-    if context.is_root:
-        logger.warning(f"{what}, and only the first is used\n  what to do: {remedy}")
+    raise ConfigError(what, where="x", remedy=remedy, agreed=True)
 
 
 def _keep_source(

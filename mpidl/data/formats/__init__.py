@@ -293,7 +293,9 @@ def _note_undecoded(source: Source, plan: ReadingPlan) -> Source:
 def _with_warnings(
     source: Source, paths: Sequence[Path], roles: Roles, context: Context | None
 ) -> Source:
-    warnings = _warn_of_writers(source, paths) if context is None or context.is_root else []
+    if roles.rows == (0, None) and (context is None or context.is_root):
+        _refuse_open_files(source, paths)
+    warnings: list[str] = []
     if not (roles.labels or roles.known):
         warnings += _warn_of_components(source)
     doubts = doubt_decimals(source.places.blocks.paths) if source.places else []
@@ -303,18 +305,19 @@ def _with_warnings(
     return source.with_notes(warnings) if warnings else source
 
 
-def _warn_of_writers(source: Source, paths: Sequence[Path]) -> list[str]:
-    """Return a warning if a source file is open for writing. Of many files, test the last ones."""
+def _refuse_open_files(source: Source, paths: Sequence[Path]) -> None:
+    """Raise DataError if a source file is open for writing. Of many files, test the last ones."""
     if source.places and paths[0].is_dir():
         paths = [Path(path) for path in source.places.blocks.paths[-MAX_PROBED:] if path]
     busy = [path for path in paths[-MAX_PROBED:] if path.is_file() and has_writer(path)]
-    if not busy:
-        return []
-    text = (
-        f"{name_files(busy)}: still open for writing, so samples may be missing or all zero; wait "
-        "until the writer has closed the file"
-    )
-    return [WarningText(text)]
+    if busy:
+        raise DataError(
+            "is still open for writing, so samples may be missing or all zero",
+            where=name_files(busy),
+            file=busy[0],
+            remedy="close the file, or wait until its writer has; 'mpidl shard' and 'mpidl index' "
+            "can select the finished samples with --rows",
+        )
 
 
 def _warn_of_components(source: Source) -> list[str]:

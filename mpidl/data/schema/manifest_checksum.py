@@ -13,10 +13,7 @@ from pathlib import Path
 from mpidl.errors import DataError
 from mpidl.files import read_limited
 from mpidl.files.checksum_file import CHECKSUM, CONTENT, MAX_BYTES, is_plain_checksum, read_head
-from mpidl.log import logger
 from mpidl.storage import MAGIC
-
-_reported: set[tuple[str, str]] = set()  # a command opens its dataset many times
 
 
 def encode_checksum(name: str, content: bytes, samples: int) -> bytes:
@@ -35,30 +32,27 @@ def has_foreign_checksum(folder: Path) -> bool:
     return bool(head) and not (head.startswith(MAGIC) or is_plain_checksum(head))
 
 
-def report_changed(path: Path, stored: bytes, samples: int, place: str = "") -> bool:
-    """Return whether a manifest differs from its checksum, and warn once in this process if so.
+def check_unchanged(path: Path, stored: bytes, samples: int) -> None:
+    """Raise DataError if the manifest `stored`, read from `path`, differs from its checksum."""
+    if has_changed(path, stored, samples):
+        raise DataError(
+            "has changed since it was written",
+            file=path,
+            remedy=f"if you have edited it, delete {CHECKSUM} beside it; otherwise it is damaged, "
+            "so copy it again",
+        )
 
-    Args:
-        path: The manifest's file, from which `stored` was read.
-        place: The name of its folder in the warning, if the file is a copy.
-    """
+
+def has_changed(path: Path, stored: bytes, samples: int) -> bool:
+    """Return whether the manifest `stored`, read from `path`, differs from its checksum."""
     if stored.startswith(MAGIC):  # decryption has authenticated it
         return False
     try:
         expected = CONTENT.fullmatch(read_limited(path.with_name(CHECKSUM), MAX_BYTES))
         if expected is None or (expected[2] and int(expected[2]) != samples):
             return False
-        digest = sha256(stored).hexdigest()
         # A writer may have replaced both files since the manifest was read.
-        if digest == expected[1].decode() or read_limited(path, len(stored)) != stored:
-            return False
+        differs = sha256(stored).hexdigest() != expected[1].decode()
+        return differs and read_limited(path, len(stored)) == stored
     except (OSError, DataError):
         return False
-    place = place or str(path.parent.absolute())
-    if (place, digest) not in _reported:
-        _reported.add((place, digest))
-        logger.warning(
-            f"{place}/{path.name} has changed since it was written\n  what to do: if you have "
-            f"edited it, delete {CHECKSUM} beside it; otherwise it is damaged, so copy it again"
-        )
-    return True

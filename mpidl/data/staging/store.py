@@ -22,7 +22,7 @@ import numpy as np
 
 from mpidl.data.schema.grids_file import GRIDS
 from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, NAME, Manifest, load_manifest
-from mpidl.data.schema.manifest_checksum import report_changed
+from mpidl.data.schema.manifest_checksum import check_unchanged
 from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
 from mpidl.data.storage.signed import open_manifest
 from mpidl.data.storage.staged_copy import STATE, CopiedFile, CopyDescription, NodeCopy, copied_name
@@ -116,10 +116,10 @@ def parse_small(place: str, small: dict[str, bytes]) -> Manifest:
             (Path(folder) / name).write_bytes(content)
         try:
             manifest = open_manifest(Path(folder), small[NAME])[0]
+            check_unchanged(Path(folder, NAME), small[NAME], manifest.samples)
         except DataError as error:
             url = f"{place}/{Path(error.file).name or NAME}"
             raise error.replace(where=url, file=url) from error
-        report_changed(Path(folder, NAME), small[NAME], manifest.samples, place)
     return manifest
 
 

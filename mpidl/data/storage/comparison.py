@@ -16,7 +16,7 @@ from mpidl.data.schema.manifest import (
     parse_manifest,
     read_stored_manifest,
 )
-from mpidl.data.schema.manifest_checksum import report_changed
+from mpidl.data.schema.manifest_checksum import has_changed
 from mpidl.data.storage.verification import matches_manifest
 from mpidl.errors import DataError, SecurityError
 from mpidl.files.outages import retrying
@@ -31,7 +31,7 @@ class ChecksumFindings(msgspec.Struct):
 
     Attributes:
         damaged: Files that readers reject.
-        unverified: Datasets and files that could not be compared, and changed manifests.
+        unverified: Datasets and files that could not be compared.
     """
 
     damaged: list[str] = []
@@ -112,8 +112,8 @@ def _list_shards(manifests: Iterable[Path], result: ChecksumFindings) -> list[Li
         except (DataError, SecurityError) as error:
             _warn_of_failure(path.parent, error, result)
             continue
-        if report_changed(path, stored, manifest.samples):
-            result.unverified.append(str(path))
+        if has_changed(path, stored, manifest.samples):
+            result.damaged.append(str(path))
         shards = filter(has_shard_digest, manifest.shards)
         listed += [(path.parent / shard.file, shard) for shard in shards]
     return listed

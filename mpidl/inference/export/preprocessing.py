@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
+from mpidl.errors import ConfigError
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
 from mpidl.task import FieldSpec
 from mpidl.task.columns import describe_columns
 from mpidl.task.log_scale import FORMULA
@@ -98,12 +98,15 @@ def _describe_transforms(transforms: InputTransforms) -> Description:
     return description
 
 
-def warn_of_private_names(predictor: Predictor) -> None:
-    """Warn if the export of a private run has names that single samples may have contributed."""
+def refuse_private_names(predictor: Predictor) -> None:
+    """Raise ConfigError if a private run has names that single samples may have contributed."""
     spec = predictor.spec
     has_categories = any(names_category(name) for field in spec.features for name in field.columns)
     if predictor.config.privacy.is_on and (has_categories or spec.target.class_names):
-        logger.warning(
+        raise ConfigError(
             "the model's categories and class names come from the private data, without noise, so "
-            "a rare one can reveal a sample; check them before you publish the file"
+            "a rare one can reveal a sample",
+            option="--public-names",
+            remedy="check the names with 'mpidl look DATASET'; if all of them are public "
+            "knowledge, add --public-names",
         )

@@ -18,6 +18,7 @@ import msgspec
 
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
+from mpidl.data.storage.hdf5 import has_writer
 from mpidl.data.storage.shard_checks import Stamp
 from mpidl.errors import (
     UNDECODABLE,
@@ -147,6 +148,7 @@ class Inbox:
             for name, (stamp, since) in present.items()
             if now - since >= self._settle and self._known.get(as_unicode(name)) != stamp
         ]
+        files = [file for file in files if not has_writer(file.path)]
         return sorted(files, key=lambda file: (file.stamp.mtime_ns, file.path.name))
 
     def _is_input(self, path: Path) -> bool:

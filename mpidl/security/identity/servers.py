@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from functools import cache
 
 from cryptography import x509
 
-from mpidl.log import logger
 from mpidl.security.identity import keystore
 from mpidl.security.identity.identity import SiteTrust
-from mpidl.security.identity.revocation import REFRESH
 from mpidl.security.identity.validation import check_purpose, holder, refuse
 
 
@@ -18,7 +15,7 @@ def identify_server(encoded: bytes) -> str:
     """Return the name in a server's DER certificate, whose chain the TLS handshake has verified.
 
     Raises:
-        SecurityError: The certificate is revoked, or is not for a server.
+        SecurityError: The certificate is revoked or not for a server, or the CRL has expired.
     """
     trust = SiteTrust.load()
     presented = x509.load_der_x509_certificate(encoded)
@@ -34,12 +31,5 @@ def identify_server(encoded: bytes) -> str:
         if has_same_key and certificate.serial_number in trust.revocations.serials:
             remedy = "the server needs a new certificate ('mpidl keys rotate'); nothing was sent"
             raise refuse(f"was revoked, but the server {name.name!r} uses it", certificate, remedy)
-    # Clients of earlier releases work with an old copy of the site's folder.
-    if datetime.now(UTC) > trust.revocations.until:
-        _warn_of_expiry(trust.revocations.until)
+    trust.revocations.check((), datetime.now(UTC))
     return name.name
-
-
-@cache
-def _warn_of_expiry(until: datetime) -> None:
-    logger.warning(f"the certificate revocation list expired on {until:%F}: {REFRESH}")

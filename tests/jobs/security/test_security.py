@@ -167,6 +167,7 @@ def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None
     shutil.copytree(run_folder / "train", run_folder / "other")
     manifest = run_folder / "other" / "manifest.json"
     manifest.write_text(manifest.read_text() + "\n")
+    manifest.with_suffix(".sha256").unlink()
     moved = ["--set", f"data.train={run_folder}/other"]
     capsys.readouterr()
     assert main([*common, str(run_folder / "moved"), *moved, "--set", "train.seed=3"]) == 1

@@ -149,19 +149,19 @@ def test_ten_times_the_samples_need_the_same_memory(shared, folder):
 
 @pytest.mark.ci
 @pytest.mark.ci(on="ranks2")
-def test_write_dataset_compares_the_sources(folder, context, capfd):
+def test_write_dataset_compares_the_sources(folder, context):
     def write(x):
         options = WriteOptions(context.size, overwrite=True)
         write_dataset(source_from_arrays({"x": x}, "test"), folder, options, context, print)
-        return "ShardWriter" in capfd.readouterr().err
 
     with raises(DataError, match="ShardWriter"):
         write(np.ones((6 + context.rank, 2)))
-    assert not write(np.ones((6, 2)))
+    write(np.ones((6, 2)))
     own_rows = np.zeros((context.size, 2))
     own_rows[context.rank] = 1
-    assert write(own_rows) == context.is_root
-    assert read_all(folder)["x"].all()
+    with raises(DataError, match="ShardWriter"):
+        write(own_rows)
+    assert len(read_all(folder)["x"]) == 6
 
 
 @pytest.mark.ci
@@ -170,5 +170,6 @@ def test_fit_ignores_no_folder(folder, context):
     local = folder / str(context.rank)
     with ShardWriter(local, comm=context.alone()) as writer:
         writer.append(x=GOOD["x"] + context.rank, y=GOOD["y"])
-    with raises(ConfigError, match="ShardWriter"):
-        mpidl.fit(local, partitioned=True, output=folder / "run")
+    for partitioned in (False, True):
+        with raises(ConfigError, match="ShardWriter"):
+            mpidl.fit(local, partitioned=partitioned, output=folder / "run")

@@ -8,7 +8,7 @@ from mpi4py import MPI
 
 import mpidl
 from mpidl import collectives, fleet, nn, optim
-from mpidl.errors import DataError
+from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
 from tests.support.models.drawn_layers import BLOCKS, draw_batches, draw_model
 from tests.support.raising import raises
@@ -160,8 +160,10 @@ def test_saving_averages_local_statistics_and_compares_the_replicas(context, war
     saved = mpidl.load_model(file).model.parameters.value("batch_norm1.running_mean")
     assert (saved == 1).all() and not warnings
     model.parameters.assign("dense1.bias", context.rank // 2)
-    mpidl.save_model(file, model, comm=context)
-    assert ["rank 2 in dense1.bias\n" in text for text in warnings] == [True] * context.is_root
+    before = mpidl.load_model(file).model.parameters.values.copy()
+    with raises(ConfigError, match="rank 2 in dense1.bias\n"):
+        mpidl.save_model(file, model, comm=context)
+    assert (mpidl.load_model(file).model.parameters.values == before).all()
 
 
 def test_prediction_is_split_among_the_ranks(context, fresh_context, file, ops, monkeypatch):

@@ -38,6 +38,7 @@ def edit_manifest(change: Callable[[dict[str, Any]], None]) -> Callable[[Path], 
         tree = json.loads(path.read_text())
         change(tree)
         path.write_text(json.dumps(tree))
+        path.with_suffix(".sha256").unlink(missing_ok=True)
 
     return edit
 

@@ -40,6 +40,7 @@ def train(run, *arguments, command="shard", model=MLP, planned=True):
         manifest = json.loads(Path("data/manifest.json").read_text())
         del manifest["plan"]
         Path("data/manifest.json").write_text(json.dumps(manifest | {"version": 3}))
+        Path("data/manifest.sha256").unlink()
     Path("run.toml").write_text(CONFIG.format(model=model))
     run("train", "run.toml")
 

@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +11,10 @@ import pytest
 
 import mpidl
 from mpidl import nn
+from mpidl.comm.codec import pack
+from mpidl.errors import DataError
 from mpidl.modeling.fields import survey
+from mpidl.report.stored import RANGES
 from mpidl.security.sealing import keys
 from mpidl.storage import is_sealed, read_bytes
 from tests.support.inference.exported import FORTRAN, WARNINGS, build
@@ -167,6 +171,23 @@ def test_a_private_run_reveals_no_limit_even_if_a_file_has_them(rng):
     train(data={"feature": ["t"]}, privacy={"clip": 1.0, "noise": 1.0})
     Path("run/ranges.bin").write_bytes(ranges)
     assert all(LIMIT not in text and "[privacy]" in text for text in export_all())
+
+
+def test_no_flipped_bit_changes_the_range(rng):
+    shard_table(rng)
+    train(data={"feature": ["t"]})
+    path = Path("run/ranges.bin")
+    content, expected = path.read_bytes(), RANGES.read(path.parent)
+    for bit in range(8 * len(content)):
+        flipped = bytearray(content)
+        flipped[bit // 8] ^= 1 << bit % 8
+        path.write_bytes(flipped)
+        with suppress(DataError):
+            assert RANGES.read(path.parent) in (expected, None)
+    with pytest.raises(DataError, match="is damaged"):
+        RANGES.read(path.parent)
+    path.write_bytes(pack((1, expected)))  # without a checksum
+    assert RANGES.read(path.parent) == expected is not None
 
 
 @pytest.mark.ci

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.cli.main import main
 from mpidl.modeling.baselines.scoring import Baseline
 from mpidl.observe.metrics import read_metrics
 from mpidl.report.comparison import BaselineComparison
@@ -213,5 +214,7 @@ def test_damaged_files_count_as_absent():
     for name in RESULT_FILES:
         Path("run", name).write_bytes(Path("run", name).read_bytes()[:-9])
     command("report run")
+    assert main(["evaluate", "run"]) == 1  # but the ranges guard predictions
+    Path("run/ranges.bin").unlink()
     command("evaluate run")
     assert mpidl.load("run").baselines == {} and "no baseline" in page()

@@ -95,6 +95,7 @@ def test_replaced_between_verification_and_use(
     signed = verify_datasets(access, [str(data)], context, verify=True)
     good = (data / NAME).read_text()
     (data / NAME).write_text(good.replace('"samples": 30', '"samples":  30'))
+    (data / "manifest.sha256").unlink()
     with Reader(data) as reader, pytest.raises(SecurityError, match="was replaced"):
         check_opened(reader, signed, context)
     (data / NAME).write_text(good)

@@ -224,7 +224,7 @@ def test_fit_may_read_its_own_copy_of_granted_samples(one_level, file):
 
 
 @pytest.mark.core
-def test_a_member_without_the_first_rank_is_checked_and_audited(one_level, monkeypatch, capsys):
+def test_a_member_without_the_first_rank_is_checked_and_audited(one_level, monkeypatch):
     Path("data/train").rename("granted")
     denied = next(Path("data").glob("*/manifest.json")).parent
     site, audit = Path("site.toml"), Path("audit").resolve()
@@ -239,8 +239,8 @@ def test_a_member_without_the_first_rank_is_checked_and_audited(one_level, monke
     assert [one.action for one in read_logs(audit, audit, None).records].count("data.opened") == 1
     with Operation(SecurityConfig(enforce_policy=True, identity="absent")):
         for _ in range(2):
-            mpidl.Reader("granted").close()
-    assert capsys.readouterr().err.count("not checked against the policy") == 1
+            with pytest.raises(mpidl.MpidlError, match="absent"):
+                mpidl.Reader("granted")
 
 
 def test_init_runs_its_trial_only_with_the_right_to_train(own_site, tmp_path, monkeypatch):

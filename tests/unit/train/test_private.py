@@ -73,6 +73,17 @@ def test_a_teacher_tells_nothing_of_the_same_samples(
             assert "epsilon" in said and "teacher" in said
 
 
+def test_an_export_needs_consent_for_names_from_the_data(tmp_path: Path, capsys: Any) -> None:
+    table, data, out = tmp_path / "a.csv", str(tmp_path / "table"), tmp_path / "w.safetensors"
+    rows = (f"{n % 7},{('oak', 'elm')[n % 2]}\n" for n in range(200))
+    table.write_text("height,tree\n" + "".join(rows))
+    assert main(["shard", str(table), "--label", "tree", "--out", data]) == 0
+    train(tmp_path / "run", data, **PRIVATE)
+    assert main(["export", str(tmp_path / "run"), str(out)]) == 1
+    assert "--public-names" in capsys.readouterr().err and not out.exists()
+    assert main(["export", str(tmp_path / "run"), str(out), "--public-names"]) == 0
+
+
 def test_weights_may_know_other_samples(tmp_path: Path, data: str) -> None:
     weights = str(tmp_path / "w.safetensors")
     train(tmp_path / "open", data)

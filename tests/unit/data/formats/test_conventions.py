@@ -13,6 +13,7 @@ from mpidl.data.sources.variables import to_seconds
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.tables.hdf5_table import Hdf5Table
 from mpidl.data.tables.pandas_names import read_pickled_names
+from mpidl.errors import DataError
 from mpidl.log import logger
 from tests.support.training.outcome import command, in_temporary_folder, train  # noqa: F401
 
@@ -51,7 +52,8 @@ def test_a_file_with_any_suffix_and_a_writer():
     assert not open_source([Path("a.nwb")]).notes
     with open("a.nwb", "r+b") as writer:
         fcntl.flock(writer, fcntl.LOCK_EX)
-        assert "still open for writing" in open_source([Path("a.nwb")]).notes[0]
+        with pytest.raises(DataError, match="still open for writing"):
+            open_source([Path("a.nwb")])
 
 
 def test_bfloat16_is_not_called_damaged():

@@ -119,6 +119,7 @@ def test_consent_covers_the_code_and_its_arguments(shell, change):
     manifest = json.loads(Path("data/manifest.json").read_text())
     manifest["plan"]["opener"] |= change
     Path("data/manifest.json").write_text(json.dumps(manifest))
+    Path("data/manifest.sha256").unlink()
     assert "not approved" in shell("shard new.bin --like data --out more", fails=True)
 
 

@@ -198,6 +198,7 @@ def test_an_inconsistent_description_is_rejected(run):
         tree = json.loads(valid)
         edit(tree["table"])
         path.write_text(json.dumps(tree))
+        path.with_suffix(".sha256").unlink(missing_ok=True)
         with pytest.raises(DataError):
             read_dataset("data")
 

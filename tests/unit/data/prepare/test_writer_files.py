@@ -163,7 +163,7 @@ def test_all_ranks_name_the_samples_that_are_kept(calls, step, term, monkeypatch
             return term in error.remedy and "quota" in str(error)
 
     if "r" in calls:
-        write("aaa")
+        write("aaac")
     monkeypatch.setattr(*step, fail)
     assert on_ranks(2, run) == [None if "x" in calls else True] * 2
     assert capfd.readouterr().err.count(term) == 1

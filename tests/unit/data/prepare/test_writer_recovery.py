@@ -95,7 +95,7 @@ def test_seal_leaves_no_commit_in_plaintext(keys, capfd):
     assert "3 committed" in capfd.readouterr().err and not is_sealed(SET / NAME)
     simulate()
     shutil.copytree(SET, "set-0123abcd.kept")
-    assert main(["seal", "set", "--for=bob"]) == 0
+    assert main(["seal", "set", "--for=bob"]) == 1
     assert all(map(is_sealed, SET.rglob("*"))) and "0123abcd.kept" in capfd.readouterr().err
 
 
@@ -117,7 +117,7 @@ def test_unfinished_datasets_do_not_stop_the_others(keys, capfd, line, has_commi
     SET.rename("all/good")
     killed, good = read_files("*killed*/**/*"), read_files("good/*")
     capfd.readouterr()
-    assert main([*line.split(), "all"]) == has_commits
+    assert main([*line.split(), "all"]) == 1
     assert good and all(is_sealed(path) and path.read_bytes() != old for path, old in good.items())
     assert killed and read_files("*killed*/**/*") == killed
     messages = capfd.readouterr().err
@@ -142,7 +142,8 @@ def test_rewrap_accepts_an_unfinished_dataset_that_it_does_not_affect(keys, read
     Path("notes", WORK).mkdir(parents=True)  # a user's folder of that name
     for name in ("text", f"{WORK}/draft"):
         Path("notes", name).write_text("words")
-    assert main(["seal", "notes", "--for=alice", "--for=bob"]) == 0
+    assert main(["seal", "notes", "--for=alice", "--for=bob"]) == 1  # the draft is hidden
+    assert main(["seal", "notes", f"notes/{WORK}/draft", "--for=alice", "--for=bob"]) == 0
     assert main(["rewrap", "set", "notes", "--remove=alice"]) == 0
 
 
@@ -179,9 +180,13 @@ def test_an_older_state_overwrites_no_shard(deleted, capfd):
     with raises(DataError, file=SET.resolve() / STATE, match="older"):
         simulate(3)
     (SET / deleted).unlink()
-    simulate(3)
+    if deleted == STATE:
+        with raises(DataError, match="no commit"):
+            simulate(3)
+    else:
+        simulate(3)
+        assert "do not list" in capfd.readouterr().err
     assert {path: path.read_bytes() for path in shards} == shards
-    assert {STATE: "no commit", NAME: "do not list"}[deleted] in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("pattern", ["shard-*", f"{WORK}/journal-*"])

@@ -18,7 +18,7 @@ from tests.support.security.keys import keys as keys
 from tests.unit.security.certified import new_ec, write_key
 
 X = np.random.default_rng(0).normal(size=(200, 4)).astype("float32")
-CHANGED = "manifest.json has changed"
+CHANGED = "manifest.json: has changed"
 
 
 def write(folder, **options):
@@ -61,34 +61,31 @@ def run(capfd):
 
 
 @pytest.mark.parametrize("stride", [37, pytest.param(1, marks=pytest.mark.slow)])
-def test_no_flipped_bit_is_silent(folder, capfd, stride):
+def test_no_flipped_bit_is_silent(folder, stride):
     path = folder / "manifest.json"
     intact = path.read_bytes()
     for bit in range(0, 8 * len(intact), stride):
         content = bytearray(intact)
         content[bit // 8] ^= 1 << bit % 8
         path.write_bytes(content)
-        try:
+        with pytest.raises(DataError):
             load_manifest(folder)
-        except DataError:
-            continue
-        assert CHANGED in capfd.readouterr().err
 
 
-def test_an_edit_warns_once_until_it_is_accepted(folder, capfd):
+def test_an_edit_is_an_error_until_it_is_accepted(folder, capfd):
     edit_manifest(folder)
-    read(folder)
-    read(folder)
-    assert capfd.readouterr().err.count(CHANGED) == 1
+    with pytest.raises(DataError, match=CHANGED):
+        read(folder)
     (folder / "manifest.sha256").unlink()
-    read(folder.rename(folder.with_name("accepted")))
+    read(folder)
     assert not capfd.readouterr().err
 
 
-def test_a_remote_dataset_is_named_by_its_url(folder, capfd):
-    edit_manifest(folder)
-    parse_small("s3://bucket/set", describe_original(str(folder)).small)
-    assert f"s3://bucket/set/{CHANGED}" in capfd.readouterr().err
+def test_a_remote_dataset_is_named_by_its_url(folder):
+    original = describe_original(str(folder)).small
+    changed = original | {"manifest.json": original["manifest.json"] + b" "}
+    with pytest.raises(DataError, match=f"s3://bucket/set/{CHANGED}"):
+        parse_small("s3://bucket/set", changed)
 
 
 def test_appending_renews_the_checksum_and_an_outdated_one_is_ignored(folder, capfd):
@@ -102,10 +99,10 @@ def test_appending_renews_the_checksum_and_an_outdated_one_is_ignored(folder, ca
     assert CHANGED not in capfd.readouterr().err
 
 
-def test_appending_does_not_silently_adopt_a_changed_manifest(folder, capfd):
+def test_appending_does_not_silently_adopt_a_changed_manifest(folder):
     edit_manifest(folder)
-    write(folder, append=True)
-    assert CHANGED in capfd.readouterr().err
+    with pytest.raises(DataError, match=CHANGED):
+        write(folder, append=True)
 
 
 def test_a_users_own_file_of_that_name_is_left_alone(folder, capfd):
@@ -220,10 +217,10 @@ class TestArchiving:
 
     def test_verify_does_not_call_a_changed_manifest_intact(self, folder, run):
         edit_manifest(folder)
-        assert CHANGED in run("sign", folder, "--identity", "key.pem").err
-        assert run("verify", folder, "--trusted", "key.pub").out.startswith("signature intact")
+        assert "manifest.json" in run("sign", folder, "--identity", "key.pem").err
+        assert main(["verify", str(folder), "--trusted", "key.pub"]) == 1
 
-    def test_the_checks_survive_encryption(self, tmp_path, run, capfd):
+    def test_the_checks_survive_encryption(self, tmp_path, run):
         np.save(tmp_path / "x.npy", X)
         sealed, folder = tmp_path / "sealed", tmp_path / "set"
         run("shard", tmp_path / "x.npy", "--out", sealed, "--seal-for", "alice", "--no-file-sha256")
@@ -233,5 +230,5 @@ class TestArchiving:
         run("sign", folder, "--identity", "key.pem")
         assert run("verify", folder, "--trusted", "key.pub").out.startswith("intact")
         edit_manifest(folder)
-        read(folder)
-        assert CHANGED in capfd.readouterr().err
+        with pytest.raises(DataError, match=CHANGED):
+            read(folder)
