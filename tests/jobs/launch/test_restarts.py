@@ -77,7 +77,8 @@ def test_result_is_in_the_log_in_why_and_in_the_report(
         fault,
         fails=bool(fault),
     )
-    assert log.count("resumed at") == 1 and term in log and ("NOT" in log) == bool(fault)
+    assert log.count("warning: resumed at" if fault else "resumed at") == 1
+    assert term in log and ("NOT" in log) == bool(fault)
     assert ("MPIDL_ACCEPT_RESTART" in log) == bool(fault)
     assert main(["why", str(run)]) == 0 and term in capfd.readouterr().out
     assert main(["report", str(run)]) == 0 and term in (run / "report.html").read_text()

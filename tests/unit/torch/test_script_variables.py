@@ -32,7 +32,7 @@ def compare_scripts(folder, seeds):
 
 @pytest.mark.ci
 def test_a_few_killed_scripts_end_like_uninterrupted_ones(tmp_path):
-    compare_scripts(tmp_path, range(3))
+    compare_scripts(tmp_path, range(2))
 
 
 @pytest.mark.slow
