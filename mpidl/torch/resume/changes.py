@@ -46,7 +46,7 @@ _OUTPUT_MODULES = ("torch.utils.tensorboard", "torch.profiler", "torch.cuda.stre
 _DATA = (DataLoader, Dataset, Sampler)
 
 
-class Kind(Enum):
+class ValueKind(Enum):
     """How the value of a variable is saved."""
 
     PLAIN = auto()  # as a whole
@@ -65,7 +65,7 @@ def is_scalar(value: Any) -> bool:
     return type(plain_scalar(value)) in ATOMS or is_a(value, np.generic)
 
 
-def kind_of(value: Any, package: str, depth: int = 0) -> Kind:
+def classify_value(value: Any, package: str, depth: int = 0) -> ValueKind:
     """Classify a value.
 
     Args:
@@ -73,39 +73,39 @@ def kind_of(value: Any, package: str, depth: int = 0) -> Kind:
     """
     cls = type(value)
     if is_scalar(value) or is_a(value, (torch.Tensor, np.ndarray)) or generators.kind_of(value):
-        return Kind.PLAIN
+        return ValueKind.PLAIN
     if is_a(value, (torch.nn.Module, Optimizer, LRScheduler)):
-        return Kind.PART
+        return ValueKind.PART
     if is_a(value, _DATA):
-        return Kind.DATA
+        return ValueKind.DATA
     if _is_ignored(cls):
-        return Kind.IGNORED
+        return ValueKind.IGNORED
     if is_iterator(value):
-        return Kind.IGNORED if position_of(value) is None else Kind.ITERATOR
+        return ValueKind.IGNORED if position_of(value) is None else ValueKind.ITERATOR
     if container_base(value):
         return _kind_of_container(value, package, depth)
     is_custom = not _is_from_library(cls, package)
     if not is_custom and hasattr(cls, "load_state_dict"):
-        return Kind.DATA if is_a(value, Iterable) else Kind.PART
+        return ValueKind.DATA if is_a(value, Iterable) else ValueKind.PART
     if not is_open(value):
-        return Kind.OPAQUE
+        return ValueKind.OPAQUE
     is_record = is_dataclass(cls) or is_a(value, (Namespace, SimpleNamespace))
     if is_custom or is_record or all(map(is_scalar, attributes_of(value).values())):
-        return Kind.STRUCTURE
-    return Kind.OPAQUE
+        return ValueKind.STRUCTURE
+    return ValueKind.OPAQUE
 
 
-def _kind_of_container(value: Any, package: str, depth: int) -> Kind:
+def _kind_of_container(value: Any, package: str, depth: int) -> ValueKind:
     if not 0 < size_of(value) <= MAX_ITEMS or is_a(value, (set, frozenset)) or depth > 2:
-        return Kind.PLAIN
+        return ValueKind.PLAIN
     if is_a(value, dict) and all(type(key) is str for key, _ in items_of(value)):
-        return Kind.STRUCTURE
+        return ValueKind.STRUCTURE
     for _, item in items_of(value):
-        kind = kind_of(item, package, depth + 1)
-        is_record = kind == Kind.STRUCTURE and (is_a(item, dict) or is_dataclass(type(item)))
-        if kind not in (Kind.PLAIN, Kind.OPAQUE) and not is_record:
-            return Kind.STRUCTURE
-    return Kind.PLAIN
+        kind = classify_value(item, package, depth + 1)
+        is_record = kind == ValueKind.STRUCTURE and (is_a(item, dict) or is_dataclass(type(item)))
+        if kind not in (ValueKind.PLAIN, ValueKind.OPAQUE) and not is_record:
+            return ValueKind.STRUCTURE
+    return ValueKind.PLAIN
 
 
 def _is_ignored(cls: type) -> bool:

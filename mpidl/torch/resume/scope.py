@@ -24,7 +24,7 @@ from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.inplace import restore_into
 from mpidl.nn.torch.snapshot.iterators import has_advanced, position_of
 from mpidl.nn.torch.snapshot.known import KnownCode, base_of
-from mpidl.torch.resume.changes import Kind, digest_of, is_scalar, kind_of, memory_key
+from mpidl.torch.resume.changes import ValueKind, classify_value, digest_of, is_scalar, memory_key
 from mpidl.torch.resume.contents import LoopContents, explain_unsavable
 from mpidl.torch.resume.files import Entries
 from mpidl.torch.resume.sharded import ShardedTensors, replace_items
@@ -58,7 +58,7 @@ class Watched:
     """
 
     value: Any
-    kind: Kind
+    kind: ValueKind
     summary: Any = None
     size: float = math.inf
     length: int = 0
@@ -67,7 +67,7 @@ class Watched:
 
 
 @dataclass
-class Change:
+class ValueChange:
     """How to restore one value. Checkpoints store all fields but `content`.
 
     Attributes:
@@ -85,7 +85,7 @@ class Change:
 
 
 @dataclass(frozen=True)
-class Rules:
+class ScopeRules:
     """What a scope saves.
 
     Attributes:
@@ -104,7 +104,7 @@ class Rules:
     saved: dict[str, Any]
     sources: Collection[int] = ()
     keeps_new: Callable[[str, Any], bool] = lambda name, value: True
-    is_temporary: Callable[[str, Kind], bool] = lambda name, kind: False
+    is_temporary: Callable[[str, ValueKind], bool] = lambda name, kind: False
     keeps_tensors: bool = False
     requires_new: bool = False
 
@@ -121,7 +121,7 @@ class Scope:
     """
 
     def __init__(
-        self, view: Callable[[], Any], rules: Rules, skipped: Collection[str] = ()
+        self, view: Callable[[], Any], rules: ScopeRules, skipped: Collection[str] = ()
     ) -> None:
         self._view: Callable[[], Any] | None = view
         self._rules = rules
@@ -130,7 +130,7 @@ class Scope:
         self._names = {id(value): name for name, value in self.objects.items()}
         self._code: list[Any] = []
         self._changed: set[Path] = set()  # a value that returns to its initial state stays here
-        self._changes: dict[Path, Change] = {}
+        self._changes: dict[Path, ValueChange] = {}
         self._weights = self._find_weights()
         variables = {name: value for name, value in view().items() if name not in skipped}
         self.watched = self._watch_all(variables, ())
@@ -144,7 +144,7 @@ class Scope:
     ) -> Iterator[tuple[Path, Watched]]:
         """Yield the watched values that are not saved item by item."""
         for key, watched in (self.watched if children is None else children).items():
-            if watched.kind == Kind.STRUCTURE:
+            if watched.kind == ValueKind.STRUCTURE:
                 yield from self.leaves(watched.children, (*path, key))
             else:
                 yield (*path, key), watched
@@ -157,13 +157,13 @@ class Scope:
         }
 
     def _watch(self, value: Any, path: Path) -> Watched:
-        kind = kind_of(value, self._rules.package)
-        if kind == Kind.IGNORED:  # a reference could keep the loop's own iterator open
+        kind = classify_value(value, self._rules.package)
+        if kind == ValueKind.IGNORED:  # a reference could keep the loop's own iterator open
             return Watched(None, kind, id(value))
         if type(value) in ATOMS:
             return Watched(value, kind)
         if id(value) in self._names or len(path) > MAX_DEPTH:
-            return Watched(value, Kind.OPAQUE)
+            return Watched(value, ValueKind.OPAQUE)
         if not is_a(value, (tuple, np.generic)):  # equal constants may or may not be one object
             self.objects[dotted(path)] = value
             self._names[id(value)] = dotted(path)
@@ -171,10 +171,10 @@ class Scope:
             self._code.append(value)
         elif base_of(type(value)) or type(value) is defaultdict:
             self._code.append(value.default_factory if type(value) is defaultdict else type(value))
-        if kind == Kind.STRUCTURE:
+        if kind == ValueKind.STRUCTURE:
             return Watched(value, kind, children=self._watch_all(ObjectView(value), path))
         if is_a(value, torch.nn.Module) and self._wraps_saved_module(value):
-            return Watched(value, Kind.OPAQUE)
+            return Watched(value, ValueKind.OPAQUE)
         return Watched(value, kind)
 
     def _wraps_saved_module(self, module: Any) -> bool:
@@ -200,14 +200,14 @@ class Scope:
 
     def _summarize(self, path: Path, watched: Watched) -> None:
         value = watched.value
-        if watched.kind == Kind.PART:
+        if watched.kind == ValueKind.PART:
             watched.contents = self._contents_of(path, value)
             watched.summary = digest_of(watched.contents.summarize(), {})[0]
-        elif watched.kind == Kind.PLAIN:
+        elif watched.kind == ValueKind.PLAIN:
             watched.summary, watched.size = digest_of(value, self._weights)
             is_array = type(value) in (torch.Tensor, np.ndarray)
             watched.length = math.prod(value.shape) if is_array else size_of(value)
-        elif watched.kind == Kind.ITERATOR:
+        elif watched.kind == ValueKind.ITERATOR:
             watched.summary = position_of(value, self._rules.sources)
 
     def _contents_of(self, path: Path, part: Any) -> LoopContents:
@@ -217,7 +217,7 @@ class Scope:
         """Save all values from now on."""
         self._changed.update(path for path, _ in self.leaves())
 
-    def find_changes(self, limit: float = math.inf) -> dict[Path, Change]:
+    def find_changes(self, limit: float = math.inf) -> dict[Path, ValueChange]:
         """Return what has changed; once the scope is closed, what had changed at the last call.
 
         Args:
@@ -234,7 +234,7 @@ class Scope:
 
     def _compare(
         self, values: dict[Any, Any], children: dict[Any, Watched], parent: Path, limit: float
-    ) -> Iterator[tuple[Path, Change]]:
+    ) -> Iterator[tuple[Path, ValueChange]]:
         for key, value in values.items():
             path = (*parent, key)
             watched = children.get(key)
@@ -244,13 +244,15 @@ class Scope:
             if watched is None:
                 if parent or self._rules.keeps_new(key, value):
                     change = self._replace(path, value, None)
-            elif watched.kind == Kind.IGNORED and id(value) == watched.summary:
+            elif watched.kind == ValueKind.IGNORED and id(value) == watched.summary:
                 continue
-            elif watched.kind == Kind.STRUCTURE and self._is_same_structure(value, watched.value):
+            elif watched.kind == ValueKind.STRUCTURE and self._is_same_structure(
+                value, watched.value
+            ):
                 yield from self._compare(ObjectView(value), watched.children, path, limit)
             elif type(value) in ATOMS and type(value) is type(watched.value):
                 if value != watched.value or path in self._changed:
-                    change = Change("assign", value)
+                    change = ValueChange("assign", value)
             elif value is not watched.value:
                 change = self._replace(path, value, watched)
             elif watched.size <= limit:
@@ -259,14 +261,14 @@ class Scope:
                 yield path, change
         for key in reversed(children) if parent else ():
             if key not in values:
-                yield (*parent, key), Change("delete")
+                yield (*parent, key), ValueChange("delete")
 
     def _is_same_structure(self, value: Any, initial: Any) -> bool:
         """Return whether a value is the initial object, or a new instance of its class."""
         is_new = id(value) not in self._names and not container_base(value)
         return value is initial or (is_new and type(value) is type(initial))
 
-    def _examine(self, path: Path, watched: Watched) -> Change | None:
+    def _examine(self, path: Path, watched: Watched) -> ValueChange | None:
         """Return the change of an object that its variable still refers to."""
         value = watched.value
         keeps_tensors = self._rules.keeps_tensors
@@ -274,46 +276,46 @@ class Scope:
         if watched.contents is not None:
             summary = watched.contents.summarize
             if is_changed or keeps_tensors or digest_of(summary(), {})[0] != watched.summary:
-                return Change("load", watched.contents, is_large=True)
-        elif watched.kind == Kind.PLAIN:
+                return ValueChange("load", watched.contents, is_large=True)
+        elif watched.kind == ValueKind.PLAIN:
             is_large = watched.size > LARGE
             is_changed |= keeps_tensors and type(value) is torch.Tensor and not is_large
             if is_changed or digest_of(value, self._weights)[0] != watched.summary:
-                return Change("update", value, length=watched.length, is_large=is_large)
-        elif watched.kind == Kind.ITERATOR:
+                return ValueChange("update", value, length=watched.length, is_large=is_large)
+        elif watched.kind == ValueKind.ITERATOR:
             position = position_of(value, self._rules.sources)
             if has_advanced(watched.summary, position):
                 raise explain_unsavable(dotted(path), "the position of an iterator")
         return None
 
-    def _replace(self, path: Path, value: Any, watched: Watched | None) -> Change | None:
+    def _replace(self, path: Path, value: Any, watched: Watched | None) -> ValueChange | None:
         """Return the change of a variable that refers to another object than at the start."""
-        kind = kind_of(value, self._rules.package)
-        if kind == Kind.IGNORED:
+        kind = classify_value(value, self._rules.package)
+        if kind == ValueKind.IGNORED:
             return None
         if id(value) in self._names:
-            return Change("refer", source=self._names[id(value)])
+            return ValueChange("refer", source=self._names[id(value)])
         if is_a(value, torch.nn.Module) and (change := self._copy_module(path, value)):
             return change
-        is_data = kind != Kind.PART and not is_function_or_class(value)
+        is_data = kind != ValueKind.PART and not is_function_or_class(value)
         if is_data and codec.can_encode(self._mark_weights(value), with_code=True):
-            return Change("assign", value, length=watched.length if watched else 0)
+            return ValueChange("assign", value, length=watched.length if watched else 0)
         is_optional = watched is None and not self._rules.requires_new
         if len(path) == 1 and (is_optional or self._rules.is_temporary(path[0], kind)):
             return None
         raise explain_unsavable(dotted(path), f"a new {type(value).__qualname__}")
 
-    def _copy_module(self, path: Path, module: Any) -> Change | None:
+    def _copy_module(self, path: Path, module: Any) -> ValueChange | None:
         """Return how to recreate a module from one that existed at the start, if that can be."""
         modules = self._modules()
         for name, known in modules.items():
             if known is module:
-                return Change("refer", source=name)
+                return ValueChange("refer", source=name)
         for name, known in modules.items():
             if type(known) is type(module) and _layout(known) == _layout(module):
                 modes = [part.training for part in module.modules()]
                 modes += [tensor.requires_grad for tensor in module.parameters()]
-                return Change("copy", self._contents_of(path, module), name, 0, True, modes)
+                return ValueChange("copy", self._contents_of(path, module), name, 0, True, modes)
         return None
 
     def _mark_weights(self, value: Any) -> Any:
@@ -372,7 +374,7 @@ class Scope:
         self._weights = self._find_weights()
         entries = {name.removeprefix(f"{prefix} "): it for name, it in saved.entries.items()}
         for path, fields in codec.decode_parts(saved.entries[prefix], prefix).items():
-            change = Change(**fields)
+            change = ValueChange(**fields)
             names = {dotted(path[: end + 1]) for end in range(len(path))}
             if names.isdisjoint(self._rules.ignored) and (change.is_large or not only_large):
                 try:
@@ -385,7 +387,9 @@ class Scope:
                         f'ignore=["{dotted(path)}"] to State',
                     ) from error
 
-    def _apply(self, path: Path, change: Change, entries: Entries, saved: SavedVariables) -> None:
+    def _apply(
+        self, path: Path, change: ValueChange, entries: Entries, saved: SavedVariables
+    ) -> None:
         assert self._view is not None
         holder = self._view()
         children = self.watched

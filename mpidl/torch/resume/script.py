@@ -18,11 +18,11 @@ from torch.optim import Optimizer
 
 from mpidl.messages import list_names
 from mpidl.nn.torch.snapshot import codec
-from mpidl.torch.resume.changes import Kind, is_scalar, kind_of
+from mpidl.torch.resume.changes import ValueKind, classify_value, is_scalar
 from mpidl.torch.resume.contents import LoopContents
 from mpidl.torch.resume.files import Entries
 from mpidl.torch.resume.frames import FrameReference, first_uses
-from mpidl.torch.resume.scope import LARGE, Rules, SavedVariables, Scope, dotted
+from mpidl.torch.resume.scope import LARGE, SavedVariables, Scope, ScopeRules, dotted
 from mpidl.torch.resume.sharded import ShardedTensors
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
@@ -71,14 +71,15 @@ class ScriptState:
             f"{PREFIX}{name}": value
             for name, value in FrameReference(frame).view().items()
             if name not in self._ignored
-            and kind_of(value, _package_of(frame)) not in (Kind.OPAQUE, Kind.IGNORED)
+            and classify_value(value, _package_of(frame))
+            not in (ValueKind.OPAQUE, ValueKind.IGNORED)
         }
         covered = set(map(id, known.values()))
         new = {path: it for path, it in generators.find(roots).items() if id(it) not in covered}
         self.generators |= new
         return new
 
-    def _rules(self, frame: FrameType, contents: LoopContents, saved: dict[str, Any]) -> Rules:
+    def _rules(self, frame: FrameType, contents: LoopContents, saved: dict[str, Any]) -> ScopeRules:
         groups = {
             f"{name}.param_groups.{index}": group
             for name, part in contents.parts.items()
@@ -89,7 +90,7 @@ class ScriptState:
         objects = {f"<{name}>": it for name, it in objects.items() if not is_scalar(it)}
         sources = [id(part) for part in contents.parts.values() if is_a(part, Iterable)]
         sources = [each for each in sources if each not in map(id, contents.modules.values())]
-        return Rules(_package_of(frame), self._ignored, objects, sources)
+        return ScopeRules(_package_of(frame), self._ignored, objects, sources)
 
     def watch_attributes(
         self, state: Any, frame: FrameType, contents: LoopContents, *, is_late: bool = False
@@ -123,13 +124,17 @@ class ScriptState:
 
     def _frame_rules(
         self, frame: FrameType, contents: LoopContents, saved: dict[str, Any], source: object
-    ) -> Rules:
+    ) -> ScopeRules:
         rules = self._rules(frame, contents, saved)
         read_later = first_uses(frame, after_loop=True)
         read_in_loop = first_uses(frame, after_loop=False)
 
-        def is_temporary(name: str, kind: Kind) -> bool:
-            is_object = kind in (Kind.PLAIN, Kind.STRUCTURE, Kind.OPAQUE)  # such as a batch
+        def is_temporary(name: str, kind: ValueKind) -> bool:
+            is_object = kind in (
+                ValueKind.PLAIN,
+                ValueKind.STRUCTURE,
+                ValueKind.OPAQUE,
+            )  # such as a batch
             return is_object and read_in_loop.get(name) is False
 
         return replace(
@@ -170,7 +175,7 @@ class ScriptState:
     def loaders(self) -> dict[str, Any]:
         """Return the loaders and datasets among the variables of `State.loop`."""
         leaves = self._scopes[LOOP].leaves()
-        return {dotted(path): it.value for path, it in leaves if it.kind == Kind.DATA}
+        return {dotted(path): it.value for path, it in leaves if it.kind == ValueKind.DATA}
 
     def begin_item(self, by_path: Generators, shards: ShardedTensors) -> None:
         """Copy what the start of an epoch needs to run again."""
@@ -181,7 +186,7 @@ class ScriptState:
         self._leftovers = {
             name: value
             for name, value in self._frame.view().items()
-            if kind_of(value, "") != Kind.IGNORED
+            if classify_value(value, "") != ValueKind.IGNORED
         }
 
     def is_breaking(self) -> bool:
