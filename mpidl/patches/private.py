@@ -204,7 +204,7 @@ def create_backend(kind: Any, store: Any, rank: int, size: int, timeout: Any, de
         return kind(store, rank, size)
     options = kind.Options()
     options._timeout = timeout
-    if kind is getattr(torch.distributed, "ProcessGroupNCCL2", None):  # it ignores `set_device`
+    if kind.__name__ == "ProcessGroupNCCL2":  # since 2.15; it ignores `set_device`
         return kind(store, rank, size, options, device)
     return kind(store, rank, size, options)
 

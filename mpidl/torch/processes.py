@@ -28,10 +28,11 @@ from mpidl.environment import WATCHDOG
 from mpidl.errors import ConfigError
 from mpidl.patches.lookup import find_name
 from mpidl.patches.replace import INIT_PROCESS_GROUP, SHRINK_GROUP, SPLIT_GROUP
+from mpidl.patches.store import LOOPBACK
 from mpidl.torch import ranks
 from mpidl.torch.backend.group import MessageGroup
 from mpidl.torch.backend.mailbox import Mailbox
-from mpidl.torch.backend.store import LOOPBACK, LazyStore, open_store
+from mpidl.torch.backend.store import LazyStore, open_store
 from mpidl_autoload import BACKEND, originals, register, with_group_method
 
 register()
