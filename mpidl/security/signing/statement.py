@@ -23,6 +23,7 @@ from mpidl.security.signing.envelope import AGAIN, invalid_signature
 
 STATEMENT: Final = "https://in-toto.io/Statement/v1"
 PREDICATE: Final = "https://model_signing/signature/v1.0"
+SERVER_FILES = {"endpoint.token", "endpoint.header"}  # which `mpidl serve` leaves in a run
 GIT = (".git", ".gitattributes", ".github", ".gitignore")  # model-signing ignores them too
 PIECE = 4 << 20  # bytes hashed at a time
 MAX_FILES = 1 << 20
@@ -141,6 +142,7 @@ def compare(path: Path, signed: Statement) -> None:
     then = signed.digests
     differing = {name for name in {*now, *then} if now.get(name) != then.get(name)}
     differing = {name for name in differing if not _is_optional_checksum(path, name, now, then)}
+    differing -= SERVER_FILES - then.keys()
     if not differing:
         return
     name = min(differing)

@@ -14,6 +14,7 @@ from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError, SecurityError
 from mpidl.security.signing import statement
+from mpidl.serving.access.token import require_token
 from tests.support.security.keys import keys as keys
 from tests.unit.security.certified import new_ec, write_key
 
@@ -161,6 +162,15 @@ def test_only_the_checksum_of_a_signed_manifest_is_optional(folder, before, afte
     change(after)
     with pytest.raises(SecurityError, match=rejected) if rejected else nullcontext():
         statement.compare(root, signed)
+
+
+def test_a_servers_token_does_not_break_a_signature(folder):
+    signed = statement.parse(statement.describe(folder, signature=folder / "model.sig"), "test")
+    require_token(folder / "endpoint.json", "")
+    statement.compare(folder, signed)
+    (folder / "endpoint.json").touch()
+    with pytest.raises(SecurityError, match="added"):
+        statement.compare(folder, signed)
 
 
 def test_a_replaced_array_gives_its_new_values(folder, capfd):

@@ -12,8 +12,8 @@ from mpidl.serving.endpoints.grpc import make_server
 from mpidl.serving.load.client import make_infer, read_address
 from mpidl.serving.run import Options
 from tests.support.raising import raises
-from tests.unit.serving.client.test_verification import HOST, announce, infer, listening
 from tests.unit.serving.helpers import with_server
+from tests.unit.serving.listening import HOST, announce, infer, listening
 
 pytestmark = pytest.mark.ci
 

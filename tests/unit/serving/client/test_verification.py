@@ -1,7 +1,6 @@
 """A client sends its samples and its token only to the server that it means."""
 
 import asyncio
-from contextlib import asynccontextmanager
 
 import grpc.aio
 import pytest
@@ -11,21 +10,18 @@ from mpidl.errors import MpidlError, SecurityError
 from mpidl.security.identity.keystore import load_certificates
 from mpidl.security.policy.access import SiteFiles, sign_policy
 from mpidl.serving.access.secured import ServerTls
-from mpidl.serving.client.following import InferenceClient
 from mpidl.serving.endpoints import http
 from mpidl.serving.endpoints.grpc import make_server
 from mpidl.serving.load.client import read_address
 from mpidl.serving.protocol import endpoint
-from mpidl.serving.run import Options, _http_server
 from mpidl.serving.wire import SERVICE
 from tests.support.raising import raises
 from tests.support.security.sites import cheap_passphrases, own_site, shared_site  # noqa: F401
 from tests.unit.security.site import PASSPHRASE, write
-from tests.unit.serving.helpers import rows_of, with_server
+from tests.unit.serving.helpers import with_server
+from tests.unit.serving.listening import HOST, announce, infer, listening
 
 pytestmark = pytest.mark.ci
-
-HOST = "127.0.0.1"
 
 
 @pytest.fixture
@@ -34,28 +30,6 @@ def paths(monkeypatch):
     received = []
     monkeypatch.setattr(http, "check_host", lambda *args: received.append(args[2]["path"]))
     return received
-
-
-@asynccontextmanager
-async def listening(made, folder, context=None):
-    server, listener = _http_server(made.server, Options(folder, HOST, 0, 0, "numpy"), context)
-    serving = asyncio.create_task(server.serve(sockets=[listener]))
-    try:
-        yield listener.getsockname()[1]
-    finally:
-        server.should_exit = True
-        await serving
-
-
-def announce(folder, port, **fields):
-    location = endpoint.describe_endpoint(HOST, port, port, ["m"], **fields)
-    endpoint.write_endpoint(location, folder / endpoint.FILE)
-
-
-async def infer(folder, **options):
-    with InferenceClient(folder, wait=0, **options) as client:
-        (sums,) = (await asyncio.to_thread(client.infer, {"x": rows_of(2)})).values()
-    assert sums.ravel().tolist() == [1, 5]
 
 
 def make_token(folder, audience):
