@@ -145,7 +145,8 @@ def test_eight_clients_survive_a_killed_worker_a_reload_and_a_requeue(slurm, tmp
         os.kill(worker, signal.SIGKILL)
         server = wait_for_answers(2, server.pid)
         (tmp_path / "factor").write_text("3")
-        post(f"http://127.0.0.1:{server.http_port}/v2/repository/models/m/load", {})
+        token = (tmp_path / "endpoint.token").read_text().strip()
+        post(f"http://127.0.0.1:{server.http_port}/v2/repository/models/m/load", {}, token)
         wait_for_answers(3)
         assert state(slurm, job)["Restarts"] == "0"
         subprocess.run(["scancel", "--batch", "--signal=USR1", job], env=slurm, check=True)
