@@ -12,7 +12,7 @@ from mpidl.comm import context as ranks
 from mpidl.comm import launcher, watchdog
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
-from mpidl.config.load import describe_ignored
+from mpidl.config.load import describe_ignored_key
 from mpidl.distributed.paddle import is_paddle_imported, is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet.paddle_strategy import check_paddle_flags, connect_paddle, require_all_reduce
@@ -129,7 +129,7 @@ def init(
     with context.fail_together("fleet.init"):
         _settings = DistributedStrategy(name, options).settings()
     if defaults is not None and context.is_root:
-        logger.notice(describe_ignored("fleet.init"))
+        logger.notice(describe_ignored_key("fleet.init"))
     _context = context
     limit = _settings.watchdog
     watchdog.start(context.comm, None if limit == "auto" else limit)

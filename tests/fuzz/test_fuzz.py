@@ -66,7 +66,6 @@ INSIDE = {
     "mpidl.backend.cuda.checks.prove": "what a child process of our own has written",
     "mpidl.backend.cuda.checks.verdict": "a file of the same user's cache, with types",
     "mpidl.cli.reproduce": "as mpidl.cli.provenance, of rank 0",
-    "mpidl.train.state.failed_attempt": "the config.json that this run has written",
 }
 
 

@@ -18,7 +18,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.checkpoint import Meta
 from mpidl.config import Config, build_config
 from mpidl.config.changes import SettingChange, list_changes
-from mpidl.config.load import read_run_record
+from mpidl.config.load import read_stored_record
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError
 from mpidl.log import logger
 from mpidl.messages import list_names
@@ -73,7 +73,7 @@ def record_changes(meta: Meta, config: Config) -> list[SettingChange]:
     """Return the history for config.json of a run that resumes from a checkpoint."""
     earlier: list[SettingChange] = []
     with suppress(FileNotFoundError, *UNDECODABLE):
-        tree = read_run_record(Path(config.train.output))
+        tree = read_stored_record(Path(config.train.output))
         earlier = list_changes(dict(full_names(tree)))
     # The resume discards all later steps, and with them the changes that applied only to these.
     kept = [change for change in earlier if change.step < meta.step]

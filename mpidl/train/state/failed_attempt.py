@@ -13,7 +13,7 @@ from mpidl.checkpoint import Meta, list_checkpoints
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.config import Config
-from mpidl.config.load import read_run_record
+from mpidl.config.load import read_stored_record
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files.outages import retrying
 from mpidl.log import logger
@@ -57,7 +57,7 @@ def _list_changed_settings(
     config: Config, digests: Mapping[str, str], saved_digests: Mapping[str, str]
 ) -> list[str]:
     """Compare with config.json, which has the callbacks too, and the checksums of all code."""
-    stored = read_run_record(Path(config.train.output))
+    stored = read_stored_record(Path(config.train.output))
     stored.pop("mpidl", None)
     usual = list_usual_settings()
     before = usual | _without_code_folders(stored)

@@ -18,7 +18,7 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
-from mpidl.config.load import WRITER, read_run_record
+from mpidl.config.load import WRITER, read_stored_record
 from mpidl.config.recommended import apply_recommended, fill_unset, read_setting
 from mpidl.config.transforms import settle_transforms
 from mpidl.data import Field
@@ -115,7 +115,7 @@ def is_failed_attempt(run: Path) -> bool:
     if not is_only_provisional(run / "checkpoints"):
         return False
     with suppress(*_UNREADABLE):
-        return bool(read_run_record(run)[WRITER]["version"] == mpidl.__version__)
+        return bool(read_stored_record(run)[WRITER]["version"] == mpidl.__version__)
     return True
 
 
@@ -149,7 +149,7 @@ def read_kept_settings(config: Config, context: Context) -> tuple[int, Choices]:
 
     def read() -> tuple[int, Choices]:
         with suppress(*_UNREADABLE):
-            tree = read_run_record(run)
+            tree = read_stored_record(run)
             choices = {} if is_failed_attempt(run) else _list_choices(tree, config)
             return _stored_micro_batches(tree), choices
         return 0, {}
@@ -403,7 +403,7 @@ def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:
     """Return the stored settings of the run to resume; {} if there is no such run."""
     meta, is_new_run = _read_start(config, resumes=True, file=file)
     if is_new_run and in_memory:
-        return read_run_record(Path(config.train.output))
+        return read_stored_record(Path(config.train.output))
     return {} if is_new_run or meta is None else meta.config
 
 
