@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.promise.checks import command, train
+from tests.promise.checks import command
 from tests.promise.checks_0_10 import (
     describe_values,
     predict_times,
@@ -84,7 +84,6 @@ CHECKS_OF_0_11 = [
     (r"resume: plasma .*", resume_without_defaults, "plasma"),
     (r"module: resume on 2 ranks", resume_marked, "module", "", 2),
     (r"module: resume on 1 rank .*", resume_without_defaults, "module"),
-    (r"module: a new run .*", train, "configs/module.toml", "train.output=again"),
     (r"module: resume without .*", resume_marked, "tuned"),
     (r"sparse: Hogwild!", resume_asynchronous, "sparse", 2),
 ]

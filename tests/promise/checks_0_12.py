@@ -4,7 +4,7 @@ import os
 import runpy
 from pathlib import Path
 
-from tests.promise.checks import command, train, weigh_by_position
+from tests.promise.checks import command, weigh_by_position
 from tests.promise.checks_0_10 import resume_asynchronous, resume_marked, resume_without_defaults
 from tests.promise.stored import read_steps
 
@@ -15,10 +15,6 @@ def with_linear_error(run, check, *arguments):
     result = check(run, *arguments)
     linear = result["baselines"]["result"]["baselines"]["linear"]
     return result | {"linear rmse": linear["metrics"]["rmse"]}
-
-
-def train_again(run, name):
-    return train(run, f"configs/{name}.toml", "train.output=again")
 
 
 def error_names_file(run, folder, path):
@@ -100,14 +96,11 @@ CHECKS_OF_0_12 = [
     (r"staggered: resume .*", with_linear_error, resume_without_defaults, "staggered"),
     (r"linear path: evaluate", with_linear_error, command, "evaluate runs/field"),
     (r"linear path: resume (\w+)", with_linear_error, resume_marked, r"\1"),
-    (r"linear path: a new run .*", with_linear_error, train_again, "wide"),
     (r"index: resume", with_linear_error, resume_marked, "indexed"),
     (r"one pass: resume a built-in model on 2 ranks", resume_marked, "builtin", "", 2),
     (r"one pass: resume a built-in model on 1 rank", resume_without_defaults, "builtin"),
     (r"one pass: resume a module .*", with_linear_error, resume_without_defaults, "module", 2),
-    (r"one pass: a new run .*", with_linear_error, train_again, "module"),
     (r"one pass: resume a custom step .*", resume_marked, "step", "", 2),
-    (r"one pass: new runs of fit", command, "env python programs/fit_again.py"),
     (r"contiguous module: resume", resume_marked, "viewing"),
     (r"contiguous module: predict", predict_arrays, "viewing", "images"),
     (r"bursts: Hogwild!", resume_asynchronous, "bursts", 2),

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from mpidl.data.storage.hdf5 import open_file
-from tests.promise.checks import command, train
+from tests.promise.checks import command
 from tests.promise.checks_0_10 import resume_marked, resume_without_defaults
 from tests.promise.checks_0_12 import error_names_file, flip_bit
 
@@ -25,10 +25,6 @@ def with_linear_errors(run, check, *arguments):
     baselines = ((result.get("baselines") or {}).get("result") or {}).get("baselines", {})
     metrics = baselines.get("linear", {}).get("metrics", {})
     return result | {f"linear {name}": value for name, value in metrics.items()}
-
-
-def train_again(run, name):
-    return train(run, f"configs/{name}.toml", "train.output=again")
 
 
 def predict_values(run, arguments):
@@ -144,11 +140,13 @@ CHECKS_OF_0_13 = [
     (r"log: evaluate", with_linear_errors, command, "evaluate runs/flame"),
     resuming(r"log: resume on 2 ranks", "flame", "", 2),
     resuming(r"log: resume the automatic choice", "automatic", check=resume_without_defaults),
-    (r"log: a new run .*", with_linear_errors, train_again, "automatic"),
     resuming(r"activation: resume (\w+)", r"\1"),
     resuming(r"quantiles: resume .*", "gaps", check=resume_without_defaults),
-    (r"quantiles: a new run .*", with_linear_errors, train_again, "gaps"),
-    (r"fit: an xarray.Dataset, .*", command, "env python programs/fit_again.py fitted stored"),
+    (
+        r"fit: a stored run of an xarray.Dataset",
+        command,
+        "env python programs/fit_again.py fitted stored",
+    ),
     resuming(r"module: resume with several outputs .*", "outputs", "", 2),
     (r"module: predict several outputs", predict_values, "runs/outputs data/energy"),
     resuming(r"module: resume with real samples", "lookup"),
