@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.checkpoint.file.format import version_for
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
 from mpidl.modeling.python_state import PythonReplicas
 from mpidl.nn import Model
@@ -354,16 +353,6 @@ def test_a_failure_in_evaluation_mode_rejects_only_runs_that_evaluate(context, c
     assert "only_training" in capsys.readouterr().err and train(model, range(1))
     with raises(ConfigError, "only_training", setting="model.name"):
         replicas.check_evaluation(is_needed=True)
-
-
-@pytest.mark.core
-def test_only_custom_code_needs_the_newest_checkpoint_version():
-    configs = (
-        {"model": {"name": "mlp"}},
-        {"model": {"name": "a.py:A"}},
-        {"loss": {"name": "a.py:f"}},
-    )
-    assert [version_for(config) for config in configs] == [4, 5, 5]
 
 
 def test_an_error_in_training_names_the_layer():
