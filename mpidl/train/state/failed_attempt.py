@@ -60,8 +60,8 @@ def _list_changed_settings(
     stored = read_stored_record(Path(config.train.output))
     stored.pop("mpidl", None)
     usual = list_usual_settings()
-    before = usual | _without_code_folders(stored)
-    now = usual | _without_code_folders(config.to_tree())
+    before = usual | _list_effective(stored)
+    now = usual | _list_effective(config.to_tree())
     names = {name for name in before | now if not {name, name.partition(".")[0]} & NEUTRAL}
     for name in DATASETS:
         if _as_digests(before.get(name), saved_digests) == _as_digests(now.get(name), digests):
@@ -77,9 +77,14 @@ def _as_digests(value: object, digests: Mapping[str, str]) -> list[str]:
     ]
 
 
-def _without_code_folders(tree: Mapping[str, object]) -> dict[str, object]:
-    """Flatten the settings. `fit` may keep the same code in a new temporary folder each time."""
+def _list_effective(tree: Mapping[str, object]) -> dict[str, object]:
+    """Flatten the settings, without the differences that have no effect."""
     settings = flatten_settings(tree)
+    if settings.get("data.test") == settings.get("data.validation"):
+        settings.pop("data.test", None)
+    if not settings.get("data.aligned_axes"):
+        settings.pop("data.aligned_axes", None)
+    # `fit` may keep the same code in a new temporary folder each time.
     for name in ("model.name", "loss.name"):
         if is_code(settings.get(name)):
             settings[name] = Path(settings[name]).name

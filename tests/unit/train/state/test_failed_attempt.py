@@ -78,6 +78,7 @@ def test_the_same_settings_continue(settings, crash):
     [
         "data.train=copy checkpoint.keep=5",
         "data.validation=copy",
+        "data.aligned_axes=[] data.test=data",
         "train.log_every=1 train.patience=3 data.verify=false checkpoint.every_steps=2",
     ],
 )
