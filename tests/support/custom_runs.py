@@ -17,7 +17,13 @@ def settings(output, dataset="Noisy", model="Pool", **sections):
         "data": {"train": f"{FILE}:{dataset}"},
         "model": {"name": f"{FILE}:{model}" if model.istitle() else model},
         "optim": {"lr": 0.02, "momentum": 0.0, "schedule": "constant"},
-        "train": {"epochs": 2, "global_batch": 8, "seed": 5, "output": str(output)},
+        "train": {
+            "epochs": 2,
+            "global_batch": 8,
+            "micro_batches": 4,
+            "seed": 5,
+            "output": str(output),
+        },
     }
     return tree | {name: tree.get(name, {}) | section for name, section in sections.items()}
 

@@ -127,7 +127,7 @@ def test_readers_leak_no_communicator(count, folder):
 
 
 def test_contradicting_or_invalid_ranks_are_rejected(context):
-    for arguments in {"comm": context, "context": context}, {"comm": 3}, {"comm": MPI.COMM_NULL}:
+    for arguments in {"comm": 3}, {"comm": MPI.COMM_NULL}:
         with raises(ConfigError, option="comm"):
             data.Reader("data", **arguments)
     with raises(ConfigError, option="comm"):

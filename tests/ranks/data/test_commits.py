@@ -1,5 +1,6 @@
 """A `ShardWriter` commits, continues, and joins the parts of samples."""
 
+import math
 import os
 import sys
 import tracemalloc
@@ -204,7 +205,7 @@ def test_a_loop_without_an_optimizer_stops(context, monkeypatch, capfd):
     monkeypatch.setattr(stopping.StopRequest, "install", lambda request: None)
     assert not any(fleet.should_stop(after=0) for _ in range(5))
     assert capfd.readouterr().err.count("comm=comm") == context.is_root
-    assert not fleet.should_stop(comm=context.comm)
+    assert not fleet.should_stop(after=math.inf, comm=context.comm)
     assert fleet.should_stop(after=0 if context.rank == 1 else None, comm=context)
 
 

@@ -37,9 +37,9 @@ def assert_same_bits(first, second):
 
 
 @pytest.mark.core
-def test_unset_value_reads_as_four_and_stays_unset():
+def test_an_unset_value_stays_unset():
     config = build_config({"data": {"train": "data"}}, "test")
-    assert config.train.micro_batches == 4 and f"{config.train.micro_batches!r}" == "4"
+    assert config.train.micro_batches is None
     assert not build_config(config.to_tree(), "test").train.sets_micro_batches
     explicit = build_config({"data": {"train": "data"}, "train": {"micro_batches": 4}}, "test")
     assert build_config(explicit.to_tree(), "test").train.sets_micro_batches
