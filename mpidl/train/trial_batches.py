@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from mpidl.errors import MpidlError, NumericsError, is_out_of_memory
+from mpidl.errors import DataError, MpidlError, NumericsError, is_out_of_memory
 from mpidl.modeling.python_state import modules_of
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
@@ -31,7 +31,7 @@ def fits_memory(parts: Parts) -> bool:
         attempts: list[Callable[[int], None]] = [train]
         if parts.evaluator is not None and parts.task.spec.task == CUSTOM:
             attempts.append(parts.evaluator.try_batch)
-        failures = [is_out_of_memory(_find_error(attempt, 0)) for attempt in attempts]
+        failures = [is_out_of_memory(_find_error(parts, attempt, 0)) for attempt in attempts]
     return not any(parts.data.context.allgather_object(any(failures), bool))
 
 
@@ -58,7 +58,7 @@ def try_last_batches(parts: Parts, planned_steps: int) -> None:
         evaluator = evaluator.final_test
     with _leaving_no_trace(parts) if attempts else ExitStack():
         for name, (attempt, remedy) in attempts.items():
-            if (error := _find_error(attempt, -1)) and not _find_error(attempt, 0):
+            if (error := _find_error(parts, attempt, -1)) and not _find_error(parts, attempt, 0):
                 what = f"the last batch of {name} fails: {error.what}"
                 raise error.replace(what=what, remedy=remedy + error.remedy) from error
 
@@ -68,11 +68,13 @@ def _can_try(parts: Parts) -> bool:
     return not is_sharded and parts.private is None
 
 
-def _find_error(attempt: Attempt, index: int) -> MpidlError | None:
+def _find_error(parts: Parts, attempt: Attempt, index: int) -> MpidlError | None:
     try:
         attempt(index)
     except MpidlError as error:
-        if not error.agreed:
+        # Only the ranks whose read has failed would repeat it, which hangs a collective read.
+        is_collective = parts.plan.config.data.driver == "mpio-collective"
+        if not error.agreed or (is_collective and isinstance(error, DataError)):
             raise
         return error
     return None

@@ -22,6 +22,7 @@ def check_resumed(config: str, folder: Path, middle: int, end: int) -> None:
     for run, ranks, steps in ("straight", 2, end), ("halves", 1, middle), ("halves", 2, end):
         resume = ["--resume"] if (folder / run).exists() else []
         sets = f"train.output={folder}/{run}", f"train.max_steps={steps}"
+        sets += ("train.micro_batches=4",)  # for equal bits on both numbers of ranks
         words = [word for text in sets for word in ("--set", text)]
         job = mpidl(ranks, "train", config, *words, *resume)
         assert job.status == 0, job.err

@@ -24,6 +24,7 @@ lr = 1e-4
 [train]
 epochs = {epochs}
 global_batch = 64
+micro_batches = 4
 log_every = 1
 output = "{folder}/run"
 """

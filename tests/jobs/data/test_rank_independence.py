@@ -31,6 +31,7 @@ train = "{folder}/data"
 [train]
 max_steps = 2
 global_batch = 8
+micro_batches = 4
 output = "{folder}/run"
 """
 MLP = 'name = "mlp"\nhidden = [4]'

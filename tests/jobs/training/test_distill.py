@@ -29,6 +29,7 @@ lr = 0.01
 [train]
 epochs = {epochs}
 global_batch = 32
+micro_batches = 4
 output = "{folder}/{run}"
 """
 

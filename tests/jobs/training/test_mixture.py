@@ -21,6 +21,7 @@ name = "mlp"
 [train]
 epochs = 2
 global_batch = 16
+micro_batches = 4
 output = "{folder}/run"
 """
 STEPS = 14  # of an epoch; the last batch has two samples

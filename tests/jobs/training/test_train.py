@@ -70,6 +70,8 @@ def test_rank_counts_agree_and_resume_works_on_others(run_folder: Path) -> None:
     Also after the number of ranks changes half way. Those that divide the number of micro-batches
     give the same bits.
     """
+    config = run_folder / "run.toml"
+    config.write_text(config.read_text().replace("[train]\n", "[train]\nmicro_batches = 4\n"))
     curves = {}
     for ranks in (1, 2, 3, 4):
         assert train(run_folder, ranks, "--set", f"train.output={run_folder}/r{ranks}").status == 0

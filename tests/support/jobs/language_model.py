@@ -16,5 +16,6 @@ lr = 0.01
 [train]
 epochs = 12
 global_batch = 16
+micro_batches = 4
 output = "{folder}/run"
 """

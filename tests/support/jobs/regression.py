@@ -24,6 +24,7 @@ lr = 0.01
 [train]
 epochs = 6
 global_batch = 16
+micro_batches = 4
 log_every = 1
 output = "{folder}/run"
 """
