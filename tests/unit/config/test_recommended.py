@@ -104,7 +104,7 @@ def test_fit_resumes_with_the_choices_of_its_checkpoint(run):
     whole = mpidl.fit(x, y, output="whole", **chosen, **options)
     mpidl.fit(x, y, output="cut", train={"max_steps": 3}, **chosen, **options)
     resumed = mpidl.fit(x, y, output="cut", resume=True, **options)
-    losses = [each.history[-1]["loss"] for each in (whole, resumed)]
+    losses = [each.metrics["loss"][-1] for each in (whole, resumed)]
     assert losses[0] == losses[1]
 
 
