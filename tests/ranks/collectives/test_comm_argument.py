@@ -77,7 +77,7 @@ def check_training(comm, rank, size, folder):
     with fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model) as optimizer:
         assert optimizer.step(0.1, count=1).count == size
     assert not fleet.should_stop(comm=comm)
-    model.parameters.values[...] = 1
+    model.parameters.values[...] = rank + 1
     assert mpidl.load_model(mpidl.save_model(folder / "m.h5", model, comm=comm))([[1.0]]) == 2
 
 
@@ -126,7 +126,7 @@ def test_readers_leak_no_communicator(count, folder):
     assert list_free_handles() == before
 
 
-def test_invalid_ranks_are_rejected(context):
+def test_contradicting_or_invalid_ranks_are_rejected(context):
     for arguments in {"comm": 3}, {"comm": MPI.COMM_NULL}:
         with raises(ConfigError, option="comm"):
             data.Reader("data", **arguments)
