@@ -109,7 +109,7 @@ def test_divided_classes_have_the_loss_of_all(context: Any, shares: bool) -> Non
 @pytest.mark.ci
 def test_small_batch_statistics_of_any_stage_are_noted(context: Any) -> None:
     layers = [BatchNorm()] if context.rank == context.size - 1 else []
-    train: Any = SimpleNamespace(global_batch=8, micro_batches=4)
+    train: Any = SimpleNamespace(global_batch=8, micro_batch_count=4)
     notes: list[str] = []
     model: Any = SimpleNamespace(walk=lambda: layers)
     with route_messages(notes.append):
