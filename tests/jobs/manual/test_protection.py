@@ -102,7 +102,8 @@ def test_signatures_and_audit(terminal, sign, bundle, shown, audit, trace, certi
     terminal.save(
         "run.toml",
         'data = { train = "data/train", validation = "data/test" }\nmodel.name = "mlp"',
-        'train = { epochs = 1, global_batch = 16, output = "runs/a" }\noptim.lr = 0.001',
+        'train = { epochs = 1, global_batch = 16, micro_batches = 4, output = "runs/a" }',
+        "optim.lr = 0.001",
         'security = { identity = "ada", audit = { folder = "logs", heads = "heads" } }',
     )
     terminal.run(

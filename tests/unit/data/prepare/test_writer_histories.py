@@ -174,12 +174,6 @@ def test_drawn_jobs_leave_the_samples_of_a_list(seed, monkeypatch):
         *jobs.rng.choices(["append", "resume", "replace"], [2, 3, 1], k=3),
         "resume",
     ]:
-        if mode == "resume" and jobs.samples and not jobs.values:
-            with raises(DataError, match="no commit"), ShardWriter(SET, append=True) as writer:
-                writer.resume()
-            with ShardWriter(SET, append=True) as writer:  # the error's remedy
-                writer.commit(step=0)
-            jobs.samples, jobs.tail, jobs.values = jobs.samples + jobs.tail, [], [{"step": 0}]
         jobs.draw(mode)
         on_ranks(jobs.size, jobs.run, seed)
         expected = jobs.expect()

@@ -181,7 +181,7 @@ def test_an_older_state_overwrites_no_shard(deleted, capfd):
         simulate(3)
     (SET / deleted).unlink()
     if deleted == STATE:
-        with raises(DataError, match="no commit"):
+        with raises(DataError, match="commit is lost"):
             simulate(3)
     else:
         simulate(3)
