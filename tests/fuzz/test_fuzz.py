@@ -37,7 +37,6 @@ INSIDE = {
     "mpidl.data.prepare.isolation": "what a child process of our own has written",
     "mpidl.data.custom.workers": "what a child process of our own has written",
     "mpidl.train.feed.custom_data": "a file of the same user's run, with types",
-    "mpidl.train.state.kept_choices": "a file of the same user's run, converted with types",
     "mpidl.train.state.changes": "settings that this process has just encoded",
     "mpidl.observe.trackers.follow": "what its parent process has written",
     "mpidl.modeling.evaluate": "typed JSON in the checksummed state of a checkpoint",

@@ -103,11 +103,8 @@ def test_eight_clients_survive_a_killed_worker_a_reload_and_a_requeue(slurm, tmp
     (tmp_path / "factor").write_text("2")
     (tmp_path / "models.toml").write_text('models.m.path = "net.py:Net"')
     command = "mpidl submit serve models.toml --ranks-per-node 2 --cores-per-rank 1 --time 9 --json"
-    done = subprocess.run(
-        command.split(), env=slurm, cwd=tmp_path, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    (job,) = json.loads(done.stdout)["jobs"]
+    output = subprocess.check_output(command.split(), env=slurm, cwd=tmp_path, text=True)
+    (job,) = json.loads(output)["jobs"]
     stop, factors = threading.Event(), [[] for _ in range(8)]
 
     def simulate(number):
