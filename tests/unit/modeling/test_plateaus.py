@@ -26,11 +26,13 @@ def test_rounding_an_input_on_its_plateau_keeps_the_prediction(rng, data):
     assert change < 1e-4
 
 
-def test_small_values_and_large_offsets_keep_their_ramps(rng):
+def test_small_values_and_large_offsets_keep_their_ramps(rng, monkeypatch):
     z = rng.normal(size=(300, 2))
     x = np.column_stack([10 ** (3 * z[:, 0]), 1e6 + z[:, 1]])
-    runs = [fit(x, z.sum(axis=1), d, ramps=8, robust=True, log=False) for d in ("0.12", "0.13")]
-    np.testing.assert_array_equal(runs[0].predict(x), runs[1].predict(x))
+    settings = {"ramps": 8, "robust": True, "log": False}
+    actual = fit(x, z.sum(axis=1), **settings).predict(x)
+    monkeypatch.setattr("mpidl.modeling.transforms.table._is_plateau", lambda *arguments: False)
+    np.testing.assert_array_equal(actual, fit(x, z.sum(axis=1), **settings).predict(x))
 
 
 @pytest.mark.parametrize("route", ["fit", "loop"])
