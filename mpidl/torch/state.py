@@ -236,6 +236,7 @@ class State:
                 )
         else:
             self._require_untrained(items)
+        self._loaders.begin_loop()
         remaining = loop.remaining(items)
         self._loop = loop
         if loop.is_over and self._context.is_root:

@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from mpidl.environment import ACCEPT_RESTART
 from mpidl.errors import ConfigError
+from mpidl.usercode.inspection import plain_scalar
 
 Values = dict[str, list[float]]  # a number, or a tuple such as `betas`, by its label
 
@@ -26,8 +27,8 @@ def _read_values(name: str, optimizer: Optimizer) -> Values:
     values = {}
     for label, group, key in _places(name, optimizer):
         numbers = list(group[key]) if isinstance(group[key], tuple) else [group[key]]
-        if all(type(number) in (int, float, bool) for number in numbers):
-            values[label] = numbers
+        if all(isinstance(number, int | float) for number in numbers):
+            values[label] = list(map(plain_scalar, numbers))
     return values
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from torch.utils.data import DataLoader
 
@@ -11,7 +12,7 @@ from mpidl.errors import ConfigError
 from mpidl.messages import list_names
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
-from mpidl.torch.resume.sources import registered_loaders
+from mpidl.torch.resume.sources import UnclaimedStates, registered_loaders
 
 
 def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:
@@ -37,6 +38,9 @@ def reject_persistent_workers(loaders: dict[str, Any], ignored: Collection[str])
 class LoaderStates:
     """The seeds, epochs and positions of the loaders of a process.
 
+    A loader that the script creates after the restore gets its state if it is *lasting*: it has
+    served several epochs. A loader that each epoch creates anew must not continue the previous one.
+
     Attributes:
         saved: The state of each loader in the checkpoint that was restored last.
     """
@@ -45,6 +49,16 @@ class LoaderStates:
         self._warn = warn
         self.saved: dict[str, Any] = {}
         self._absent: set[str] = set()  # the saved loaders that did not exist at the restore
+        self._unclaimed = UnclaimedStates()
+        self._first_epochs: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # when first saved
+
+    def begin_loop(self) -> None:
+        """Mark the existing loaders as lasting."""
+        self._first_epochs.update(dict.fromkeys(registered_loaders().values(), -1))
+
+    def _is_lasting(self, name: str, loader: Any) -> bool:
+        first = self._first_epochs.setdefault(loader, loader.epochs_begun)
+        return bool(first != loader.epochs_begun or self.saved.get(name, {}).get("is_lasting"))
 
     def capture(self, given: Collection[Any]) -> dict[str, Any]:
         """Return the state of each loader.
@@ -54,7 +68,9 @@ class LoaderStates:
         """
         states = {}
         for name, loader in registered_loaders().items():
-            states[name] = state = dict(loader.state_dict())
+            is_unread = "is_lasting" in (loader.pending_rewind or ())  # since it was created
+            states[name] = state = dict(loader.pending_rewind if is_unread else loader.state_dict())
+            state["is_lasting"] = self._is_lasting(name, loader)
             # After `break`, the uninterrupted loop would begin a new epoch.
             state["finished"] = not loader.is_in_epoch or _restarts_epoch(loader, given)
         return states
@@ -65,6 +81,11 @@ class LoaderStates:
         self.saved = states or {}
         self._absent = {name for name, state in self.saved.items() if state["epoch"]}
         self._absent -= loaders.keys()
+        self._unclaimed.clear()
+        for name, state in self.saved.items():
+            if name in self._absent and state.get("is_lasting"):
+                self._unclaimed[name] = state | {"finished": True}
+                self._absent.remove(name)
         for name, loader in loaders.items():
             if states is None:
                 loader.legacy_seeds = isinstance(loader, SharedLoader)
@@ -78,10 +99,11 @@ class LoaderStates:
             is_iterating: Whether `State.iterate` is in progress.
         """
         registered = registered_loaders()
-        if names := sorted(self._absent & registered.keys()):
+        late = self._absent & registered.keys()
+        if names := sorted(name for name in late if self._is_lasting(name, registered[name])):
             self._warn(
-                f"did not restore the {list_names(names)}. If it is used for several epochs, "
-                "create it before restore() or loop()"
+                f"the {list_names(names)} has drawn other random numbers than without the restart. "
+                "To resume exactly, create it before restore()"
             )
         if not is_iterating and any(
             loader.is_in_epoch and _restarts_epoch(loader, given.values())

@@ -20,6 +20,7 @@ from mpidl.messages import list_names
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.resume.changes import ValueKind, classify_value, is_scalar
 from mpidl.torch.resume.contents import LoopContents
+from mpidl.torch.resume.edits import OptimizerEdits
 from mpidl.torch.resume.files import Entries
 from mpidl.torch.resume.frames import FrameReference, first_uses
 from mpidl.torch.resume.scope import LARGE, SavedVariables, Scope, ScopeRules, dotted
@@ -32,6 +33,7 @@ from mpidl.usercode.inspection import ObjectView, is_a
 PREFIX = "script's "
 ATTRIBUTES, LOOP, EPOCH = f"{PREFIX}attribute", f"{PREFIX}variable", f"{PREFIX}epoch variable"
 START, START_GENERATORS = f"{PREFIX}start variable", f"{PREFIX}start generators"
+OPTIMIZER_VALUES = f"{PREFIX}optimizer values"
 
 
 def _package_of(frame: FrameType) -> str:
@@ -63,6 +65,7 @@ class ScriptState:
         self._frame: FrameReference | None = None  # of `State.loop`, while it runs
         self._start: Entries = {}
         self._leftovers: dict[str, Any] = {}  # the values at the start of the current item
+        self._edits = OptimizerEdits({})  # of the optimizers that `State` was not given
         self.has_optimizer = False
 
     def find_generators(self, frame: FrameType, known: Generators) -> Generators:
@@ -167,10 +170,19 @@ class ScriptState:
         self._scopes[LOOP] = scope = Scope(self._frame.view, rules)
         self.has_optimizer = any(is_a(it, Optimizer) for it in scope.objects.values())
         start = self.saved.entries.get(START_GENERATORS)
+        added = {name: it for name, it in scope.objects.items() if name not in rules.saved}
+        self._edits = OptimizerEdits(
+            {name: it for name, it in added.items() if is_a(it, Optimizer)}
+        )
         self._restore(LOOP, only_large=start is not None)
         self._restore(START, LOOP)
+        self._apply_edits()
         self.saved = SavedVariables()  # within an epoch, `State.iterate` loads the file again
         return codec.decode_parts(start, START_GENERATORS) if start else {}
+
+    def _apply_edits(self) -> None:
+        if saved := self.saved.entries.get(OPTIMIZER_VALUES):
+            self._edits.restore(codec.decode_parts(saved, OPTIMIZER_VALUES))
 
     def loaders(self) -> dict[str, Any]:
         """Return the loaders and datasets among the variables of `State.loop`."""
@@ -201,6 +213,7 @@ class ScriptState:
     def resume_item(self) -> None:
         """Restore the variables of `State.loop` as they were within the epoch."""
         self._restore(LOOP)
+        self._apply_edits()
 
     def open_epoch(
         self,
@@ -266,6 +279,8 @@ class ScriptState:
             CheckpointError: A changed value cannot be saved.
         """
         entries = dict(self._start) if is_in_epoch else {}
+        if self._edits.given:
+            entries[OPTIMIZER_VALUES] = codec.encode_parts(self._edits.given, OPTIMIZER_VALUES)
         if LOOP not in self._scopes:  # no loop has taken them yet
             entries |= {
                 name: arrays

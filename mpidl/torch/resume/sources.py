@@ -18,6 +18,20 @@ from mpidl.usercode import generators
 from mpidl.usercode.generators import GPU, Generators
 
 _loaders: list[weakref.ref[Any]] = []
+_unclaimed: list[weakref.ref[UnclaimedStates]] = []
+
+
+class UnclaimedStates(dict[str, Any]):
+    """The restored states of loaders that the script has yet to create, newest loader first."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        _unclaimed.append(weakref.ref(self, _unclaimed.remove))
+
+    def offer(self, loader: Any) -> None:
+        """Make a new loader continue the oldest of these states that has its name."""
+        if names := [name for name in self if name.startswith(f"{_describe(loader)} #")]:
+            loader.pending_rewind = self.pop(names[-1])
 
 
 def has_state(part: Any) -> bool:
@@ -44,6 +58,14 @@ def register(loader: Any) -> None:
     """Register a data loader, so that every `State` saves its state and its generators."""
     _loaders[:] = [reference for reference in _loaders if reference() is not None]
     _loaders.append(weakref.ref(loader))
+    for reference in tuple(_unclaimed):
+        if states := reference():
+            states.offer(loader)
+
+
+def _describe(loader: Any) -> str:
+    size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else "streamed"
+    return f"loader of {size} samples"
 
 
 def registered_loaders() -> dict[str, Any]:
@@ -51,8 +73,7 @@ def registered_loaders() -> dict[str, Any]:
     loaders, counts = {}, Counter[str]()
     for reference in reversed(_loaders):
         if (loader := reference()) is not None:
-            size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else "streamed"
-            name = f"loader of {size} samples"
+            name = _describe(loader)
             counts[name] += 1
             loaders[f"{name} #{counts[name]}"] = loader
     return loaders

@@ -2,6 +2,7 @@
 
 import gc
 
+import numpy as np
 import pytest
 
 from mpidl.errors import ConfigError
@@ -38,3 +39,21 @@ def test_an_edit_is_applied_or_rejected(tmp_path, monkeypatch, has_schedule):
     assert run_job(lr=0.125, applies=True)["lr"] == pytest.approx(0.125 * 0.9**2)
     monkeypatch.setenv("MPIDL_ACCEPT_RESTART", "1")
     assert run_job(lr=0.25)["lr"] == pytest.approx(0.125 * 0.9**4)
+
+
+@pytest.mark.parametrize("number", [float, np.float64])
+def test_an_edit_of_an_optimizer_in_a_variable_is_applied(tmp_path, number):
+    from mpidl.torch import State
+
+    def run_job(lr, epochs):
+        weight = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(weight.weight)
+        optimizer = torch.optim.SGD(weight.parameters(), number(lr), momentum=1e-12)
+        for _ in State(tmp_path, model=weight).loop(range(epochs)):
+            weight.weight.grad = -torch.ones(1, 1)
+            optimizer.step()
+        return weight.weight.item()
+
+    for lr, epochs, expected in (1, 2, 2), (0.25, 3, 2.25), (0.25, 4, 2.5):
+        assert run_job(lr, epochs) == expected
+        gc.collect()
