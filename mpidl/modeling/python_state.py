@@ -18,7 +18,7 @@ from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
-from mpidl.errors import CheckpointError, FrozenWeightsError
+from mpidl.errors import CheckpointError, ConfigError, FrozenWeightsError
 from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.nn import FlatParameters, Loss, Model
@@ -226,7 +226,7 @@ class PythonReplicas:
         has_modules: Whether the model contains a PyTorch module.
         contributors: The ranks whose buffers are averaged.
         unfrozen: Names in the flat state that an optimizer updates, which needs no warning.
-        ignored: Names of the iterators that a restart may reset; None if nothing resumes.
+        ignored: Names of the state that checkpoints need not protect; None if nothing resumes.
         constants: The frozen parameters that have not changed.
         is_private: Training is differentially private, so checkpoints get only the Python state
             from before the first pass: attributes may hold samples or their activations.
@@ -316,6 +316,9 @@ class PythonReplicas:
         exports = self._export_all()
         self.constants.check(self.unfrozen)
         checksums = self._checksums()
+        if self.is_private:
+            with self._context.fail_together("saving the state of the module"):
+                self._require_private(checksums)
         for name, export in exports.items():
             self._warn_of_changes(name, export, checksums)
         if self._context.size == 1:
@@ -346,11 +349,27 @@ class PythonReplicas:
             for name in (name for export in exports.values() for name in export.advanced):
                 if self.ignored is not None and name not in self.ignored:
                     raise CheckpointError(
-                        f"training advances the iterator {name}, whose position cannot be saved",
-                        remedy="count in an integer or a buffer. If a restart may reset it, set "
-                        f'checkpoint.ignore = ["{name}"]',
+                        f"training changes the attribute {name}, which cannot be saved",
+                        remedy="keep this state in numbers, tensors or containers of them. If a "
+                        f'restart may reset it, set checkpoint.ignore = ["{name}"]',
                     )
         return exports
+
+    def _list_changed_buffers(self, checksums: dict[str, int]) -> list[str]:
+        initial = self._initial or checksums
+        changed = (name for name, value in checksums.items() if value != initial[name])
+        return [name for name in changed if name not in self.unfrozen]
+
+    def _require_private(self, checksums: dict[str, int]) -> None:
+        """Raise if a checkpoint would hold values that come from the samples without noise."""
+        for name in map(self._buffers.__getitem__, self._list_changed_buffers(checksums)):
+            if name not in (self.ignored or ()):
+                raise ConfigError(
+                    f"training changes the buffer {name}, which would be saved without noise",
+                    setting="privacy",
+                    remedy="remove it, or register it with persistent=False. If it does not depend "
+                    f'on the samples, set checkpoint.ignore = ["{name}"]',
+                )
 
     def _merge_buffers(self, layer: str, names: list[str], source: int, group: Group) -> list[str]:
         names = [name for name in names if name.startswith(f"{layer}.")]
@@ -393,7 +412,7 @@ class PythonReplicas:
     def warn_at_start(self, micro_batches: int) -> None:
         """Log warnings about the problems that each module's initial test pass has found.
 
-        Collective. An iterator that this pass has advanced is an error.
+        Collective. State that this pass has changed, and that cannot be saved, is an error.
 
         Args:
             micro_batches: The number of micro-batches of this rank in a step.
@@ -412,18 +431,14 @@ class PythonReplicas:
             before = self._loaded.get(name, Export()).values
             known = self._holders[name].set_by_mode.union(before.items())
             changed = [key for key, value in export.values.items() if (key, value) not in known]
-            changed += [
-                self._buffers[key]
-                for key, value in checksums.items()
-                if key.startswith(f"{name}.")
-                and value != self._initial[key]
-                and key not in self.unfrozen
-            ]
+            buffers = self._list_changed_buffers(checksums)
+            changed += [self._buffers[key] for key in buffers if key.startswith(f"{name}.")]
             self._warn_advancing(name, changed)
 
     def _warn_advancing(self, name: str, names: Iterable[str]) -> None:
         if self.is_private:
-            self._warn(name, "private", names, _PRIVATE)
+            attributes = [each for each in names if each not in self._buffers.values()]
+            self._warn(name, "private", attributes, _PRIVATE)
         elif self._micro_batches > 1:
             self._warn(name, "advances", names, _ADVANCES.format(count=self._micro_batches))
 
@@ -448,8 +463,8 @@ _RANKS = (
     "copied from rank {source}; only one rank with train.micro_batches = 1 sees the whole batch"
 )
 _PRIVATE = (
-    "this state changes in the forward pass, and epsilon does not cover it. Checkpoints hold "
-    "persistent buffers without noise, and other state only with its initial value"
+    "this state changes in the forward pass. Since epsilon does not cover it, checkpoints hold "
+    "only its initial value"
 )
 _LOST = (
     "this state cannot be saved, so it starts anew after a resume and in predictions; hold it in "

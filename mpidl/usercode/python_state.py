@@ -19,7 +19,8 @@ class Export:
         data: What `PythonState.import_state` takes; empty if construction reproduces the state.
         values: The encoded form of each saved attribute, by name, for comparisons.
         lost: Names of state that cannot be saved.
-        advanced: The iterators among them that have advanced.
+        advanced: Names of the state that the constructor has created and training has changed, but
+            that cannot be saved, such as an iterator.
     """
 
     data: bytes = b""

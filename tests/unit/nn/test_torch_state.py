@@ -1,5 +1,6 @@
 """The state, dtypes, random numbers and errors of a PyTorch module in a run."""
 
+import io
 import itertools
 import random
 from collections import deque
@@ -309,11 +310,16 @@ def test_differences_from_pytorch_are_named(setup, between, name):
 def test_state_that_cannot_be_saved_is_named():
     def keep(net, h):
         net.posterior = torch.distributions.Normal(h, 1.0)
+        net.stream = io.BytesIO(bytes(next(net.ids)))
         return h
 
-    layer, model = build(lambda: Net(lambda net: setattr(net, "ids", itertools.count()), keep))
+    def set_up(net):
+        net.idle, net.ids, net.stream = itertools.count(), itertools.count(), io.StringIO()
+
+    layer, model = build(lambda: Net(set_up, keep))
     train(model, range(1))
-    assert layer.export_state().lost == ("ids", "posterior")
+    export = layer.export_state()
+    assert export.advanced == ("ids", "stream") and export.lost == ("stream", "posterior")
 
 
 @pytest.mark.core

@@ -15,6 +15,7 @@ from mpidl.errors import CheckpointError
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.nn.torch.tracking.attributes import Attributes  # noqa: E402
+from mpidl.torch.trainers.local import LocalState  # noqa: E402
 from tests.unit.torch import state_kinds  # noqa: E402
 from tests.unit.torch.state_kinds import KINDS, Net, Number, Record  # noqa: E402
 
@@ -128,7 +129,7 @@ def test_subclasses_of_numbers_are_saved_and_edited_ones_are_kept():
     state.commit()
     del state
     state = build(0.25)
-    assert state.restore() and state.optimizer.param_groups[0]["lr"] == 0.5
+    assert state.restore() and state.optimizer.param_groups[0]["lr"] == 0.25
     assert state.model.options == {"rate": 0.25, "steps": 3} and type(state.model.gain) is Number
 
 
@@ -168,3 +169,30 @@ def test_an_edited_rate_is_kept_and_a_drawn_one_is_restored():
     drawn = state.model.drawn
     state = build(0.25)
     assert state.restore() and (state.model.p, state.model.drawn) == (0.25, drawn)
+
+
+@pytest.mark.ci
+def test_a_private_run_stops_for_a_buffer_that_records_samples(settings, tmp_path, capfd):
+    code = COUNTING.replace(
+        "self.idle,", 'self.register_buffer("peak", torch.zeros(())); self.idle,'
+    )
+    code = code.replace(
+        "return self.linear(x) *", "self.peak.copy_(x.max()); return self.linear(x) #"
+    )
+    (tmp_path / "counting.py").write_text(code.format(X.shape[1], Y.shape[1]))
+    options = "model.name=counting.py:Net", "privacy.clip=1.0", "privacy.noise=1.0"
+    command = ["train", settings, *(f"--set={option}" for option in options)]
+    assert main(command) != 0
+    assert 'checkpoint.ignore = ["peak"]' in capfd.readouterr().err
+    assert not list(tmp_path.glob("run/checkpoints/*.h5"))
+    assert main([*command, "--overwrite", "--set", 'checkpoint.ignore=["peak"]']) == 0
+
+
+def test_a_callback_stops_for_an_iterator_unless_it_is_ignored():
+    module = torch.nn.Identity()
+    module.ticks = itertools.count()
+    strict, lenient = (LocalState(module, print, names) for names in ((), ["model.ticks"]))
+    next(module.ticks)
+    lenient.require_savable()
+    with pytest.raises(CheckpointError, match=r"model\.ticks"):
+        strict.require_savable()

@@ -214,12 +214,10 @@ class Attributes:
             holder.assign(path[-1], value)
 
     def untracked(self) -> Iterator[str]:
-        """Yield the names of attributes that cannot be saved or restored, such as iterators."""
+        """Yield the names of the modules' extra state that cannot be saved or restored."""
         for path, entry in self.entries.items():
-            if path[-1] == EXTRA_STATE:
-                if not entry.holder.is_writable or self.initial[path].kind == "opaque":
-                    yield display_name(path)
-            elif is_iterator(entry.value):
+            is_usable = entry.holder.is_writable and self.initial[path].kind != "opaque"
+            if path[-1] == EXTRA_STATE and not is_usable:
                 yield display_name(path)
 
     def advanced_iterators(self) -> Iterator[str]:
@@ -227,6 +225,10 @@ class Attributes:
         for path, position in self._positions.items():
             if has_advanced(position, position_of(self.entries[path].value)):
                 yield display_name(path)
+
+    def has_initial_value(self, path: Path) -> bool:
+        """Return whether the constructor has set an attribute to anything but None."""
+        return path in self.entries and self.entries[path].value is not None
 
     def is_restorable(self, change: Change) -> bool:
         """Return whether `restore` can apply a change to a newly constructed object."""
@@ -287,12 +289,14 @@ def export_state(
     """Serialize the attribute changes that can be restored, and list the names of the others."""
     kept = tuple(change for change in changes if attributes.is_restorable(change))
     lost = [change for change in changes if not attributes.is_restorable(change)]
+    # An object that only `forward` creates, such as a distribution, is a result rather than state.
+    carried = [change.path for change in lost if attributes.has_initial_value(change.path)]
     saved = SavedState(seed, kept, constants)
     return Export(
         data=msgspec.msgpack.encode(saved) if saved != SavedState() else b"",
         values={display_name(change.path): msgspec.msgpack.encode(change) for change in kept},
         lost=(*attributes.untracked(), *(display_name(change.path) for change in lost)),
-        advanced=tuple(attributes.advanced_iterators()),
+        advanced=(*attributes.advanced_iterators(), *map(display_name, carried)),
     )
 
 
