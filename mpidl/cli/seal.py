@@ -1,8 +1,8 @@
 """Encrypt ("seal") datasets, checkpoints or other files for a set of recipients.
 
 Each file is replaced by its encrypted form, which all commands read transparently. The digests in a
-dataset's manifest stay valid because they cover the plaintext; shards that do not match them get a
-warning. Signature files are not encrypted.
+dataset's manifest stay valid because they cover the plaintext; if a shard does not match its
+digest, the status is 1. Signature files are not encrypted.
 """
 
 from __future__ import annotations
@@ -70,7 +70,11 @@ class SealCommand(Command, frozen=True):
         sealed = [str(path) for path, changed in done if changed]
         if self.out is None:
             init().on_root(partial(self._reject_plaintext, unfinished), "looking for files")
-        return {"sealed": sealed, "unchanged": len(done) - len(sealed), "damaged": damaged}
+        return {
+            "sealed": sealed,
+            "unchanged": len(done) - len(sealed),
+            "damaged": damaged,
+        } | ({"status": 1} if damaged else {})
 
     def _reject_plaintext(self, unfinished: UnfinishedDatasets) -> None:
         from mpidl.cli.sealed_paths import list_skipped_plaintext

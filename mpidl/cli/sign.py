@@ -54,7 +54,7 @@ class SignCommand(Command, frozen=True):
             "identity": signer.name,
             "damaged": compared.damaged,
             "unverified": compared.unverified,
-        }
+        } | ({"status": 1} if compared.damaged else {})
 
     def _choose_splits(self) -> list[Path]:
         """Return the splits to sign too, because a run verifies each of them by itself."""

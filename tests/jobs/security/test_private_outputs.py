@@ -10,12 +10,14 @@ import pytest
 
 import mpidl
 from mpidl.files import remove_tree
+from tests.support.security.keys import keys as keys
 from tests.support.training.outcome import command
+from tests.unit.security.certified import new_ec, write_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 SETTINGS = """
-data = { train = "data", validation = "data" }
+data = { train = "data" }
 model = { name = "mlp", hidden = [4] }
 train = { epochs = 1, global_batch = 20, output = "run" }
 """
@@ -28,6 +30,11 @@ COMMANDS = [
     *(f"export run out/net.{suffix} --overwrite" for suffix in ("c", "safetensors", "onnx")),
     "quantize run --out out/small.h5 --overwrite",
     "report run --out out/report.html",
+    "evaluate run data --out out/scores.json --overwrite",
+    "bundle run --identity signer.pem --out out/run.zip",
+    "reproduce run.zip --trust signer.pub --output out/again --overwrite",
+    "seal data --for alice --out out/sealed",
+    "sign rows.csv --identity signer.pem --out out/rows.sig",
 ]
 
 
@@ -43,6 +50,8 @@ def folder(tmp_path_factory):
         Path("run.toml").write_text(SETTINGS)
         command("shard rows.csv --out data")
         command("train run.toml")
+        write_key(Path("signer.pem"), new_ec())
+        command("bundle run --identity signer.pem --out run.zip")
     return path
 
 
@@ -80,10 +89,16 @@ def check_stays_private(write, closed):
 
 @pytest.mark.parametrize("closed", ["outputs", "files"])
 @pytest.mark.parametrize("line", COMMANDS)
-def test_a_command_keeps_its_output_private(line, closed):
+def test_a_command_keeps_its_output_private(line, closed, keys):
     check_stays_private(lambda: command(line), closed)
 
 
 @pytest.mark.parametrize("closed", ["outputs", "files"])
 def test_a_copy_of_a_run_stays_private(closed):
     check_stays_private(lambda: mpidl.load("run").save("out/copy", overwrite=True), closed)
+
+
+def test_decrypted_files_are_always_private(keys):
+    command("seal data --for alice --out sealed")
+    command("unseal sealed --out out/plain")
+    assert Path("out/plain/manifest.json").exists() and not list_readable()

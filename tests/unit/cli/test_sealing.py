@@ -191,3 +191,16 @@ def test_commands_refuse_plain_files_where_the_site_does(
             assert status == 1 and f"{plain}: " in err and "not sealed" in err
         assert mpidl("seal", sealed, "--for", "alice")[0] == 0
     assert [mpidl(*command)[0] for command in commands] == [0, 0]
+
+
+def test_signing_and_sealing_fail_for_a_damaged_shard(tmp_path, mpidl, keys):
+    np.savez(tmp_path / "raw.npz", **series(80))
+    folder = tmp_path / "data"
+    assert mpidl("shard", tmp_path / "raw.npz", "--label", "y", "--out", folder)[0] == 0
+    shard = folder / "shard-00000.h5"
+    shard.write_bytes(shard.read_bytes()[:-1] + b"?")
+    signer = write_key(tmp_path / "signer.pem", new_ec())
+    for command in ("sign", folder, "--identity", signer), ("seal", folder, "--for", "alice"):
+        status, _, messages = mpidl(*command)
+        assert status == 1 and shard.name in messages
+    assert is_sealed(shard)
