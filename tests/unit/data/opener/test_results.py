@@ -183,3 +183,10 @@ def test_periods_are_dates(shell):
     line = "return pd.DataFrame(d | {'date': pd.period_range(str(2000 + n), periods=4, freq='Q')})"
     shard(shell, line, "--label y --frames 1 --split 2002")
     np.testing.assert_array_equal(read_all("data/test")["features"].ravel(), X[8:])
+
+
+def test_an_empty_folder_is_filled_and_keeps_its_mode(shell):
+    Path("data").mkdir(0o700)
+    shard(shell, "return d", "--feature x --label y")
+    assert Path("data").stat().st_mode & 0o777 == 0o700
+    np.testing.assert_array_equal(np.sort(read_all("data")["x"].ravel()), X)
