@@ -23,11 +23,11 @@ from mpidl.files.outages import (
     ignoring_all_but_outages,
     try_twice,
 )
-from mpidl.launch.masking import hide_secrets
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
+from mpidl.storage.masking import hide_secrets
 from mpidl.usercode.execution import find_module
 from mpidl.usercode.imports import find_imports
 

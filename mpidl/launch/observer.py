@@ -41,13 +41,13 @@ from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.copies import EqualCopiesWatch
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import MARKERS, wait_for_saves
-from mpidl.launch.masking import hide_secrets
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import LoopSteps, StepCounter, count_callers, host_learning_rate, phase_of
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.observe.metrics import MetricsLog
 from mpidl.observe.verification import add_repeated_steps, store_finding, update_verification
+from mpidl.storage.masking import hide_secrets
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

@@ -30,7 +30,6 @@ from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.files.runs import lock_checkpoints
 from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
-from mpidl.launch.masking import hide_secrets
 from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.launch.settings import RUNS, ScriptLaunch
@@ -39,6 +38,7 @@ from mpidl.launch.supervisor.request import SupervisedRank
 from mpidl.log import logger
 from mpidl.patches.imports import after_import
 from mpidl.patches.store import keep_store_local
+from mpidl.storage.masking import hide_secrets
 
 
 class JobPlan(msgspec.Struct, frozen=True):

@@ -21,6 +21,7 @@ from mpidl.errors import ConfigError, MpidlError
 from mpidl.files import read_value
 from mpidl.log import logger
 from mpidl.storage import SealFor, is_sealed, write_output
+from mpidl.storage.masking import hide_credentials, is_hidden
 from mpidl.usercode.allowed import find_approved_use, read_named, record_use
 from mpidl.usercode.code import Code
 from mpidl.usercode.copies import LARGEST_COPY
@@ -34,14 +35,16 @@ ARGUMENTS_FILE = "arguments.txt"  # in `COPY_FOLDER`
 
 @dataclass(frozen=True)
 class Opener:
-    """A loaded function, and the plan that has its arguments.
+    """A loaded function, and the plan that is stored for it.
 
     Attributes:
+        arguments: The values of --arg. The plan has only hashes of the credentials among them.
         folder: The working directory after the function's file was executed.
     """
 
     function: Callable[..., object]
     plan: OpenerPlan
+    arguments: Mapping[str, str] = field(repr=False)
     folder: Path = field(default_factory=Path.cwd)
 
     def locate(self, path: Path) -> Path:
@@ -58,7 +61,7 @@ class Opener:
             yield argument
 
     def __call__(self, path: Path) -> object:
-        arguments = {key: read_value(text) for key, text in self.plan.arguments.items()}
+        arguments = {key: read_value(text) for key, text in self.arguments.items()}
         return self.function(path, **arguments)
 
     def describe(self, line: int | None = None) -> str:
@@ -117,9 +120,10 @@ class OpenerChoice:
             else:
                 function = _load(_recall(stored, warns=is_root))
                 arguments = {**stored.arguments, **self.arguments}
-                opener = Opener(function, structs.replace(stored, arguments=arguments))
+                plan = structs.replace(stored, arguments=hide_credentials(arguments))
+                opener = Opener(function, plan, arguments)
             _check_parameters(opener)
-        if is_root and (not self.name or opener.plan.arguments != self.arguments):
+        if is_root and (not self.name or opener.arguments != self.arguments):
             logger.notice(f"reading the files like the training data: {write_options(opener.plan)}")
         return opener
 
@@ -148,11 +152,13 @@ class OpenerChoice:
         if stored is not None and stored.name.endswith(f":{code.attribute}"):
             kept = {key: text for key, text in stored.arguments.items() if _takes(function, key)}
             arguments = kept | arguments
-        plan = OpenerPlan(self.name, code.sha256, code.content, imports, arguments)
+        plan = OpenerPlan(
+            self.name, code.sha256, code.content, imports, hide_credentials(arguments)
+        )
         if is_root:
             with chdir(folder):  # the file may have changed it
                 record_use(code, _describe_use(plan))
-        return Opener(function, plan)
+        return Opener(function, plan, arguments)
 
 
 def write_options(plan: OpenerPlan) -> str:
@@ -226,6 +232,10 @@ def _takes(function: Callable[..., object], key: str) -> bool:
 
 
 def _check_parameters(opener: Opener) -> None:
+    for key, text in opener.arguments.items():
+        if is_hidden(text):
+            what = f"{opener.describe()} needs the credential '{key}', which is never stored"
+            raise ConfigError(what, option="--arg", remedy=f"add --arg {key}=VALUE")
     try:
         with suppress(ValueError):  # a compiled function may have no signature
             inspect.signature(opener.function).bind(Path(), **opener.plan.arguments)

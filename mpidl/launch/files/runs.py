@@ -35,9 +35,9 @@ from mpidl.launch.files.patterns import (
     normal_path,
 )
 from mpidl.launch.identity import RunCommand, RunRecord, SavedFile, hash_name
-from mpidl.launch.masking import hide_secrets
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
 from mpidl.log import logger
+from mpidl.storage.masking import hide_secrets
 
 _NO_FILE = "", "none", "null", "false"  # values of a resume option that name no checkpoint
 

@@ -175,3 +175,23 @@ def test_a_custom_step_gets_the_results(shell, function):
     shell(f"train {configure(Path.cwd(), 'net.py:Net', '')}")
     shell("predict run new.bin --out p.npz")
     np.testing.assert_allclose(np.load("p.npz")["value"], 2 * NEW[:, 0].ravel(), rtol=1e-6)
+
+
+def test_a_credential_is_used_but_never_stored(shell):
+    Path("readers.py").write_text(
+        "import numpy as np\n"
+        "def read(path, api_key, key):\n"
+        "    assert api_key[::-1] == 'terces-pot'\n"
+        "    return {key: np.arange(40.0), 'y': np.arange(40) / 3}\n"
+    )
+    Path("a.bin").touch()
+    secret = "--arg api_key=top-secret"
+    messages = shell(
+        f"shard a.bin --open readers.py:read {secret} --arg key=x --label y --out data"
+    )
+    configure(Path.cwd(), options="hidden = [8]")
+    messages += shell("train run.toml")
+    assert "--arg api_key=VALUE" in shell("predict run a.bin --out p.csv", fails=True)
+    messages += shell(f"predict run a.bin --out p.csv {secret}")
+    stored = [path.read_bytes() for path in Path().rglob("*") if path.is_file()]
+    assert not any(b"top-secret" in content for content in [*stored, messages.encode()])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import cache
 
 _NAME = r"[\w.+-]*(?:key|token|secret|password|passwd|passphrase|credentials?)"
@@ -14,6 +14,12 @@ _WITHIN = (
     re.compile(rf"^(?:-[\w-]+=)?{_NAME}=(?P<value>.+)", re.IGNORECASE | re.DOTALL),
     re.compile(r"://(?P<value>[^/@\s]+)@"),
     re.compile(rf"[?&](?:{_NAME}|[\w-]*sig|[\w-]*signature)=(?P<value>[^&]+)", re.IGNORECASE),
+)
+# A stored argument is used again, and names such as `key` and `pad_token` are ordinary there.
+_CREDENTIAL = re.compile(
+    r"(?:\w*_)?(?:(?:api|access|secret|private)_?key|(?:api|auth|access|hf)_?token"
+    r"|secret|password|passwd|passphrase|credentials?)|token",
+    re.IGNORECASE,
 )
 _HASHED = re.compile(r"hash-[0-9a-f]{10}")
 
@@ -34,6 +40,19 @@ def hide_secrets(words: Iterable[str]) -> tuple[str, ...]:
     return tuple(hidden)
 
 
+def hide_credentials(arguments: Mapping[str, str]) -> dict[str, str]:
+    """Return keyword arguments that can be stored, with a hash in place of each credential."""
+    return {
+        name: _hash(text) if _CREDENTIAL.fullmatch(name) else text
+        for name, text in arguments.items()
+    }
+
+
+def is_hidden(text: str) -> bool:
+    """Return whether a value is the hash that stands for a secret."""
+    return bool(_HASHED.fullmatch(text))
+
+
 def _hash_match(match: re.Match[str]) -> str:
     before = match.string[match.start() : match.start("value")]
     return before + _hash(match["value"]) + match.string[match.end("value") : match.end()]
@@ -41,7 +60,7 @@ def _hash_match(match: re.Match[str]) -> str:
 
 @cache
 def _hash(secret: str) -> str:
-    if _HASHED.fullmatch(secret):
+    if is_hidden(secret):
         return secret
     # A slow hash, since a password may be short enough to guess.
     digest = hashlib.pbkdf2_hmac("sha256", secret.encode(errors="replace"), b"mpidl", 100_000)
