@@ -111,7 +111,6 @@ class _Generation:
         """Return the records, and the field of each input. Collective."""
         from mpidl.data.records.binary import HeldRecords
         from mpidl.data.records.files import RecordFiles
-        from mpidl.inference.inputs.prompt_lines import read_prompt_lines
         from mpidl.inference.inputs.records import RecordMapping, choose_fields, open_record_files
 
         args = self._args
@@ -119,12 +118,6 @@ class _Generation:
         predictor = self._predictor
         with context.fail_together("reading the command line"):
             options = args.reading.for_source()
-
-        def read_lines() -> list[str]:
-            if paths[1:] or options.keys() - {"encoding"}:
-                return []
-            read = partial(read_prompt_lines, paths[0], options.get("encoding", ""))
-            return list(context.on_root(read, f"reading {paths[0]}", list[str]))
 
         prompts: Sequence[str] = args.prompt
         if paths and not prompts:
@@ -134,11 +127,10 @@ class _Generation:
                 )
                 return files, choose_fields(files, "prompt", options, context, predictor)
             except DataError as error:
-                if not (prompts := read_lines()):
-                    if error.option == "--text":
-                        remedy = f"{error.remedy}. For one prompt per line, end the name in .txt"
-                        raise error.replace(remedy=remedy) from None
-                    raise
+                if error.option == "--text":
+                    remedy = f"{error.remedy}. For one prompt per line, end the name in .txt"
+                    raise error.replace(remedy=remedy) from None
+                raise
         files = RecordFiles(HeldRecords.of_prompts(prompts))
         if options.get("template"):
             return files, choose_fields(files, "prompt", options, context, predictor)

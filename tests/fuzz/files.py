@@ -19,7 +19,6 @@ from mpidl.data.formats import open_source
 from mpidl.data.schema.manifest import IndexLocation
 from mpidl.data.storage.arrays.array_header import ArrayHeader
 from mpidl.data.storage.arrays.shard_index import ShardIndex, read_index
-from mpidl.inference.inputs.prompt_lines import read_prompt_lines
 from mpidl.migrations.stamps import add_version, read_versioned
 from tests.fuzz.target import TARGETS, Target, by_file, target
 from tests.support.data.formats import idx
@@ -360,12 +359,6 @@ def _shard_index(folder):
     header = ArrayHeader((8, 3), "<f4", "btree", 96, chunks=(2, 3), filters=(2, 1))
     seed = msgspec.json.encode(ShardIndex(4096, bytes(32), {"x": header}))
     return Target([seed], parse, (OSError,))
-
-
-@target("lines of prompts", "mpidl.inference.inputs.prompt_lines")
-def _prompt_lines(folder):
-    parse = by_file(folder / "a.csv", lambda path: read_prompt_lines(path, ""))
-    return Target([b'id,prompt\n1,"Once, upon"\n', b"Once upon\na time\n"], parse)
 
 
 @target("version of a launch record", "mpidl.migrations.stamps")

@@ -199,7 +199,8 @@ def _open_inputs(
         roles = replace(roles, labels=labels, plan=plan, few=few, training=training, **flags)
         check_roles(roles, where)
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
-        if not format and (other := _format_by_content(importer, paths[0], roles)):
+        encoding = options.get("encoding")
+        if not format and (other := _format_by_content(importer, paths[0], roles, encoding)):
             importer, given = _choose_importer(paths, other, options)
         may_be_table = not (format or options) and _is_text_with_title(paths[0], roles)
         if may_be_table:
@@ -520,7 +521,9 @@ def _merge_files(
     return merge_sources(parts, by_position=roles.by_position) if parts else None
 
 
-def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> str | None:
+def _format_by_content(
+    importer: type[Importer], path: Path, roles: Roles, encoding: str | None
+) -> str | None:
     """Return the format to use if a columnar file holds images or text; None for a plain table."""
     if importer not in (IMPORTERS["parquet"], IMPORTERS["huggingface"]):
         return None
@@ -530,7 +533,7 @@ def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> st
         return None
     from mpidl.data.formats.huggingface import choose_format
 
-    return choose_format(path, roles)
+    return choose_format(path, roles, encoding)
 
 
 def _is_text_with_title(path: Path, roles: Roles) -> bool:

@@ -133,14 +133,14 @@ def find_csv_preset(path: Path, roles: Roles, options: Mapping[str, Any]) -> tup
     return ()
 
 
-def choose_format(path: Path, roles: Roles) -> str | None:
+def choose_format(path: Path, roles: Roles, encoding: str | None) -> str | None:
     """Return "huggingface" or "text" for a columnar file with images or text; None for a table."""
     columns = roles.plan.columns
     if [(plan.kind, plan.role) for plan in columns.values()] == [("text", "feature")]:
         return "text"
     if any(plan.why for plan in columns.values()):  # read the file like the training data
         return "huggingface" if is_record_plan(roles.plan) else None
-    table = _peek([path])
+    table = _peek([path], {"encoding": encoding})
     if _find_preset(path, table, roles, {}):
         return "huggingface"
     records = [*_image_columns(table, roles), *_find_example_columns(table, roles)]
@@ -568,11 +568,12 @@ class ColumnStream:
         text: str | None,
         context: Context | None,
         plan: ReadingPlan = OPEN,
+        encoding: str | None = None,
     ) -> ColumnStream:
         """Open the column `text`, else that of `plan`, the only one, or "text". Collective."""
         where = name_files(paths)
         with together(context, f"opening {where}"):
-            table = _peek(paths[:1])
+            table = _peek(paths[:1], {"encoding": encoding})
             first_columns = tuple(table.names)
             strings = [column.name for column in table.schema if _is_string(column.type)]
             planned = [name for name in strings if plan.column(name).kind == "text"] or strings
@@ -584,7 +585,7 @@ class ColumnStream:
             if isinstance(table, ArrowTable):
                 table = ArrowTable(paths)
         if not isinstance(table, ArrowTable):
-            with RecordFiles(paths, context) as files:
+            with RecordFiles(paths, context, {"encoding": encoding}) as files:
                 table = StreamedTable(files, context, [name])
         table.share = (0, 1) if context is None else (context.rank, context.size)
         lengths, are_open = _measure_texts(table, name, where, context)

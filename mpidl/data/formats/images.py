@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.formats.recipes import reject_recipe_format
 from mpidl.data.formats.tabular import ParquetImporter
-from mpidl.data.records.record import record_kind
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.manifest import suggest_splits
 from mpidl.data.sources.image_decoding import (
@@ -322,7 +321,8 @@ class RecordOptions(ImageOptions, frozen=True):
         text: Comma-separated names of the columns that hold free text (default: "text", if there
             are no images).
         template: Build the model's input from fields, as for CSV files.
-        encoding: Text encoding of a JSON file (default: UTF-8).
+        encoding: Encoding of a text file without a byte order mark, such as cp1252 (default:
+            UTF-8).
     """
 
     text: str | None = None
@@ -340,7 +340,7 @@ class HuggingFaceImporter(Importer):
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        return ParquetImporter.accepts(path) or record_kind(path) == "json"
+        return ParquetImporter.accepts(path)
 
     @classmethod
     def open(

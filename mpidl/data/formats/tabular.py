@@ -20,6 +20,7 @@ from mpidl.data.storage.hdf5 import SIGNATURE
 from mpidl.data.tables.folders import (
     ARROW_SUFFIXES,
     JSON_SUFFIXES,
+    inner_suffix,
     is_table_folder,
     list_table_files,
     partition_columns,
@@ -30,13 +31,11 @@ from mpidl.data.tables.text.content import WORKBOOKS, is_workbook, open_bytes
 from mpidl.data.tables.text.dialect import DELIMITER, SEPARATORS, parse_separator
 from mpidl.errors import DataError, MpidlError
 from mpidl.options import Place, Section
-from mpidl.registry import NoOptions
 
 if TYPE_CHECKING:
     from mpidl.data.tables.text.opening import TextHints
     from mpidl.data.tables.text.table import TextTable
 
-_PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _TEXTS = (".txt", ".data", ".asc", ".prn", ".tab")  # suffixes of either tables or prose
 
 
@@ -54,7 +53,8 @@ class CsvImporter(TableImporter):
             header: Whether the first line names the columns (default: detected).
             separator: Column separator: comma, semicolon, tab, space, or a single character
                 (default: detected).
-            encoding: Text encoding, such as cp1251 (default: UTF-8, or Excel's Windows-1252).
+            encoding: Encoding of a text file without a byte order mark, such as cp1252 (default:
+                UTF-8).
             skip_rows: Number of lines at the top that hold no data, including --header-row if that
                 is given (default: detected).
             header_row: Number of the line with the column names; the first line is 1 (default:
@@ -90,24 +90,14 @@ class CsvImporter(TableImporter):
             if self.header is False and self.header_row:
                 what = "a file without a header has no header row"
                 raise place.error(what, "header_row", remedy="use --skip-rows with --no-header")
-            try:
-                known = b"a,\n".decode(self.encoding or "utf-8") == "a,\n"
-            except (LookupError, UnicodeDecodeError):
-                known = False
-            if not known:
-                remedy = "use one such as cp1252, latin2, cp1251 or gbk; UTF-16 is detected"
-                what = f"{self.encoding!r} is not an encoding of text"
-                raise place.error(what, "encoding", remedy=remedy)
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
         """Accept the known suffixes, and other text files if their content is a table."""
-        name = path.name.lower()
-        for packed in _PACKED:
-            name = name.removesuffix(packed)
-        if not path.is_file() or name.endswith(cls.SUFFIXES):
+        suffix = inner_suffix(path)
+        if not path.is_file() or suffix in cls.SUFFIXES:
             return path.is_file()
-        if not name.endswith(_TEXTS):  # spares other formats a slow import
+        if suffix not in _TEXTS:  # spares other formats a slow import
             return False
         from mpidl.data.tables.text.opening import is_table
 
@@ -140,7 +130,7 @@ class CsvImporter(TableImporter):
         """Add the template for Alpaca records, which batch jobs also detect."""
         if roles.labels or roles.features or not path.is_file() or is_workbook(path):
             return options
-        head = open_bytes(path).head(1024)
+        head = open_bytes(path, options.encoding).head(1024)
         if b"instruction" not in head or b"output" not in head:  # spares tables the detection
             return options
         from mpidl.data.formats.huggingface import find_csv_preset
@@ -223,9 +213,20 @@ class ParquetImporter(TableImporter):
     SUFFIXES = (*ARROW_SUFFIXES, *JSON_SUFFIXES)
     SEVERAL_FILES = True
 
+    class Options(Section, frozen=True):
+        """How to read JSON.
+
+        Attributes:
+            encoding: Encoding of a text file without a byte order mark, such as cp1252 (default:
+                UTF-8).
+        """
+
+        encoding: str | None = None
+
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        return super().accepts(path) or is_table_folder(path)
+        is_json = inner_suffix(path) in JSON_SUFFIXES and path.is_file()
+        return is_json or super().accepts(path) or is_table_folder(path)
 
     @classmethod
     def open(
@@ -247,11 +248,12 @@ class ParquetImporter(TableImporter):
 
     @classmethod
     def table(
-        cls, paths: Sequence[Path], roles: Roles, options: NoOptions, context: Context | None
+        cls, paths: Sequence[Path], roles: Roles, options: Options, context: Context | None
     ) -> TableFile:
         from mpidl.data.tables.arrow_file import ArrowTable
 
-        return ArrowTable(paths, named={*roles.plan.columns, *roles.labels, *roles.features})
+        named = {*roles.plan.columns, *roles.labels, *roles.features}
+        return ArrowTable(paths, named=named, encoding=options.encoding)
 
 
 class TableOptions(Section, frozen=True):

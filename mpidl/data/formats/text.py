@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
+from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
 from msgspec import Meta
@@ -25,9 +25,9 @@ from mpidl.data.schema.field import MAX_CLASSES, Arrays, Reference
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.source import Importer, Roles, Source
+from mpidl.data.tables.text.content import TextBytes, open_bytes, read_up_to
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
-from mpidl.files import reading
 from mpidl.options import Section
 from mpidl.pretrained.hub import find_file
 
@@ -39,14 +39,24 @@ if TYPE_CHECKING:
 # Bytes per tokenizer call, extended to a line end; the tokenizer needs 170 times as much memory
 PIECE = 1 << 20
 SENT = 1 << 28  # elements of a message
+_CHECKED = 1 << 10  # bytes at the start of a file that must not be zero, as they are in UTF-16
 
 
 class ByteStream:
-    """The concatenated bytes of several files, read on demand."""
+    """The concatenated UTF-8 bytes of several files, read on demand.
 
-    def __init__(self, paths: Sequence[Path]) -> None:
-        self._paths = tuple(paths)
-        self._edges = [0, *accumulate(map(_size, paths))]
+    Attributes:
+        texts: The files. One that needs recoding or decompressing is held in memory.
+        sizes: Their sizes in bytes.
+    """
+
+    def __init__(self, paths: Sequence[Path], encoding: str | None) -> None:
+        self.texts = [open_bytes(path, encoding).in_memory() for path in paths]
+        self.sizes = [text.size or 0 for text in self.texts]
+        self._edges = [0, *accumulate(self.sizes)]
+        for text in () if encoding else self.texts:
+            if b"\0" in text.head(_CHECKED):
+                raise text.explain_undecodable("it has zero bytes")
 
     def __len__(self) -> int:
         return self._edges[-1]
@@ -55,17 +65,14 @@ class ByteStream:
         """Return the bytes [low, high); raise a `DataError` if a file has vanished or shrunk."""
         data, at = np.empty(high - low, np.uint8), 0
         for number, start, stop in overlaps(self._edges, low, high):
-            with reading(path := self._paths[number]), path.open("rb") as file:
-                file.seek(start)
-                if file.readinto(data[at : at + stop - start].data) < stop - start:
-                    raise _shorter(path)
+            text = self.texts[number]
+            with text.open(start) as file:
+                piece = read_up_to(file, stop - start)
+            if len(piece) < stop - start:
+                raise _shorter(text.path)
+            data[at : at + stop - start] = np.frombuffer(piece, np.uint8)
             at += stop - start
         return data
-
-
-def _size(path: Path) -> int:
-    with reading(path):
-        return path.stat().st_size
 
 
 def _shorter(path: Path) -> DataError:
@@ -77,7 +84,7 @@ def _shorter(path: Path) -> DataError:
 
 
 def encode_texts(
-    paths: Sequence[Path] | ColumnStream,
+    stream: ByteStream | ColumnStream,
     tokenizer: Any,
     dtype: type[np.generic],
     every: int,
@@ -104,8 +111,8 @@ def encode_texts(
         tokens: list[NDArray[Any]] = [np.empty(0, dtype)]
         ends: list[NDArray[np.int64]] = [np.empty(0, np.int64)]
         with together(context, "tokenizing text"):
-            cut: Any = _file_chunks if isinstance(paths, Sequence) else _column_chunks
-            for path, at, first, raw in cut(paths, rank, size):
+            cut: Any = _file_chunks if isinstance(stream, ByteStream) else _column_chunks
+            for path, at, first, raw in cut(stream, rank, size):
                 ids, stops = _encode(tokenizer, _decode(raw, at, path))
                 tokens.append(ids.astype(dtype))
                 ends.append(stops)
@@ -150,29 +157,27 @@ def _join(node: MPITypes.Intracomm | None, local: NDArray[Any]) -> NDArray[Any]:
 
 
 def _file_chunks(
-    paths: Sequence[Path], rank: int, size: int
+    stream: ByteStream, rank: int, size: int
 ) -> Iterator[tuple[Path, int, int, bytes]]:
     """Yield the chunks of text that this rank tokenizes; they do not depend on the rank count.
 
     Yields:
         The file, the chunk's offset in it, its offset in the concatenated files, and its bytes.
     """
-    sizes = list(map(_size, paths))
+    sizes = stream.sizes
     edges = [0, *accumulate(-(-size // PIECE) for size in sizes)]
     low, high = (edges[-1] * number // size for number in (rank, rank + 1))
     before = 0
-    for path, nbytes, first, last in zip(paths, sizes, edges, edges[1:], strict=False):
+    for text, nbytes, first, last in zip(stream.texts, sizes, edges, edges[1:], strict=False):
         start, stop = max(low, first) - first, min(high, last) - first
         if start < stop:
-            with reading(path), path.open("rb") as file:
-                places = (min(number * PIECE, nbytes) for number in (start, stop))
-                at, end = (_find_cut(file, place) for place in places)
-                file.seek(at)
+            at, end = (_find_cut(text, min(number * PIECE, nbytes)) for number in (start, stop))
+            with text.open(at) as file:
                 while at < end:
                     raw = file.read(PIECE - at % PIECE) + file.readline()
                     if not raw:
-                        raise _shorter(path)
-                    yield path, at, before + at, raw
+                        raise _shorter(text.path)
+                    yield text.path, at, before + at, raw
                     at += len(raw)
         before += nbytes
 
@@ -187,12 +192,10 @@ def _column_chunks(
         yield Path(stream.name), low, low, stream.read(low, high).tobytes()
 
 
-def _find_cut(file: BinaryIO, place: int) -> int:
+def _find_cut(text: TextBytes, place: int) -> int:
     """Return the offset of the first line that starts after byte `place`; 0 if `place` is 0."""
-    file.seek(place)
-    if place:
-        file.readline()
-    return file.tell()
+    with text.open(place) as file:
+        return place and place + len(file.readline())
 
 
 def _decode(piece: bytes, at: int, path: Path) -> str:
@@ -200,11 +203,8 @@ def _decode(piece: bytes, at: int, path: Path) -> str:
     try:
         return piece.decode("utf-8")
     except UnicodeDecodeError as error:
-        raise DataError(
-            f"is not UTF-8 text: {error.reason} at byte {at + error.start}",
-            file=path,
-            remedy="convert it (iconv -f latin1 -t utf-8), or omit --tokenizer to train on bytes",
-        ) from error
+        reason = f"{error.reason} at byte {at + error.start}"
+        raise TextBytes(path).explain_undecodable(reason) from error
 
 
 def _encode(tokenizer: Any, text: str) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -259,11 +259,14 @@ class TextImporter(Importer):
                 (default: each byte is a token).
             text: The column of a Parquet, Arrow or JSONL file that holds the text (default:
                 "text").
+            encoding: Encoding of a text file without a byte order mark, such as cp1252 (default:
+                UTF-8).
         """
 
         window: Annotated[int, Meta(ge=1, le=1 << 20)] | None = None
         tokenizer: str | None = None
         text: str | None = None
+        encoding: str | None = None
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
@@ -283,13 +286,17 @@ class TextImporter(Importer):
         with together(context, "opening text files"):
             is_column = bool(options.text) or ParquetImporter.accepts(paths[0])
             tokenizer, vocabulary = cls._prepare(() if is_column else paths, options)
-            stream: ByteStream | ColumnStream = ByteStream(() if is_column else paths)
+            stream: ByteStream | ColumnStream = ByteStream(
+                () if is_column else paths, options.encoding
+            )
         notes: tuple[str, ...] = ()
         plan = None
         if is_column:
             from mpidl.data.formats import huggingface
 
-            stream = huggingface.ColumnStream.open(paths, options.text, context, roles.plan)
+            stream = huggingface.ColumnStream.open(
+                paths, options.text, context, roles.plan, options.encoding
+            )
             plan = ReadingPlan({stream.name: ColumnPlan("text", "feature", why="it is the corpus")})
             names = {*stream.first_columns, "tokens", "bytes"}
             notes = (
@@ -300,8 +307,7 @@ class TextImporter(Importer):
             source = _windows(len(stream), stream.read, None, window, vocabulary, where)
             return replace(source, notes=(*notes, *source.notes), plan=plan)
         dtype = np.uint16 if vocabulary <= 1 << 16 else np.uint32
-        texts = paths if isinstance(stream, ByteStream) else stream
-        tokens, borders = encode_texts(texts, tokenizer, dtype, window, context)
+        tokens, borders = encode_texts(stream, tokenizer, dtype, window, context)
         source = _windows(len(tokens), lambda a, b: tokens[a:b], borders, window, vocabulary, where)
         source = replace(source, notes=(*notes, *source.notes), plan=plan)
         reference: Reference = {"tokenizer": name_vocabulary(tokenizer), "window": window}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import io
 import json
@@ -68,15 +67,11 @@ def split_names(text: str | None) -> list[str]:
 
 
 def _read_hints(options: Mapping[str, Any], expected: Collection[str]) -> TextHints:
-    try:
-        encoding = options.get("encoding") and codecs.lookup(options["encoding"]).name
-    except LookupError as error:
-        raise ConfigError(str(error), option="--encoding", remedy="write cp1252") from error
     template = RecordTemplate.parse(options.get("template") or ())
     named = [*split_names(options.get("text")), *template.paths, *options.get("features", ())]
     return TextHints(
         options.get("header"),
-        encoding or None,
+        options.get("encoding"),
         parse_separator(options.get("separator") or ""),
         (*(named or (*expected, *_USUAL_FIELDS)), *options.get("label", ())),
         LinePlan(*map(options.get, LinePlan.__struct_fields__)),
@@ -106,14 +101,14 @@ def _detect(path: Path, hints: TextHints) -> Format:
         return ImageList([bytes(path)], False)
     if kind == "arrow":
         return detect_columnar(path)
-    text = open_bytes(path, hints.lines.sheet, hints.expected)
+    text = open_bytes(path, hints.encoding, hints.lines.sheet, hints.expected)
     has_options = hints.separator or hints.header is not None or hints.lines != LinePlan()
     if kind == "csv" or (has_options and kind != "json"):
         return detect_csv(text, hints)
     if has_options:
         what = "is a JSON file, to which the options for the rows of tables do not apply"
         raise ConfigError(what, file=path, remedy="omit --separator, --skip-rows and the like")
-    return detect_lines(text, hints.encoding)
+    return detect_lines(text)
 
 
 class RecordFiles:

@@ -21,7 +21,7 @@ from mpidl.data.records.reader import (
     TextFormat,
     TextReader,
 )
-from mpidl.data.records.record import FileRecord, record_kind
+from mpidl.data.records.record import UNDECODABLE_RECORD, FileRecord, record_kind
 from mpidl.data.tables.text.content import TextBytes
 from mpidl.errors import DataError
 from mpidl.pretrained.limits import JsonStructure, find_nesting_problem
@@ -47,9 +47,9 @@ class LineFormat(msgspec.Struct, tag=True):
         return (_LineReader if self.form in ("text", "json") else _ValueReader)(path, self)
 
 
-def detect_lines(text: TextBytes, encoding: str | None) -> LineFormat:
+def detect_lines(text: TextBytes) -> LineFormat:
     """Detect the format of a file that is not a table."""
-    detected = TextFormat.of(text, encoding)
+    detected = TextFormat.of(text)
     if record_kind(text.path) != "json":
         return LineFormat(detected, "text")
     head = text.head(1024)
@@ -80,9 +80,9 @@ class _LineReader(TextReader):
         if isinstance(data, OverlongLine):
             return self.bad_record(line, TOO_LONG)
         try:  # concatenated files have several byte order marks
-            text = data.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n").decode(self.encoding)
+            text = data.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n").decode()
         except UnicodeDecodeError:
-            return self.bad_record(line, self.encoding_problem)
+            return self.bad_record(line, UNDECODABLE_RECORD)
         if not text or text.isspace():
             return None
         if self.form == "text":

@@ -78,16 +78,13 @@ class TextFormat(msgspec.Struct):
 
     text: tuple[bytes | None, tuple[str, ...], str, str, int, bool]
     size: int
-    encoding: str
     start: tuple[int, int] = (0, 0)
 
     @classmethod
-    def of(cls, text: TextBytes, encoding: str | None) -> TextFormat:
+    def of(cls, text: TextBytes) -> TextFormat:
         """Describe an opened text."""
-        fields = text.content, text.notes, text.packed, text.wide, text.start, text.is_workbook
-        is_recoded = text.wide or text.is_workbook
-        encoding = "utf-8" if is_recoded or not encoding else encoding
-        return cls(fields, text.size or text.path.stat().st_size, encoding)
+        fields = text.content, text.notes, text.packed, text.encoding, text.start, text.is_workbook
+        return cls(fields, text.size or text.path.stat().st_size)
 
 
 class OverlongLine(bytes):
@@ -98,7 +95,7 @@ class TextCursor:
     """Keeps a text open between reads, so that a compressed file is decompressed only once."""
 
     def __init__(self, text: TextBytes) -> None:
-        self.can_seek = not (text.packed or text.wide)
+        self.can_seek = not (text.packed or text.encoding)
         self._text = text
         self._stack = ExitStack()
         self._file: IO[bytes] | None = None
@@ -199,7 +196,6 @@ class TextReader(FileReader):
     def __init__(self, path: Path, detected: TextFormat) -> None:
         super().__init__(path)
         self.cursor = TextCursor(TextBytes(path, *detected.text))
-        self.encoding = detected.encoding
         self.start = detected.start
         self.size = detected.size
         self.can_seek = self.cursor.can_seek
@@ -215,12 +211,6 @@ class TextReader(FileReader):
     def bad_record(self, line: int, problem: str, fields: Any = None) -> FileRecord:
         """Return a record that cannot be parsed."""
         return FileRecord(self.path, line, fields or {}, problem)
-
-    @property
-    def encoding_problem(self) -> str:
-        """The problem of a record with undecodable bytes."""
-        name = self.encoding.upper()
-        return f"is not valid {name}; for a file from Windows, try --encoding cp1252"
 
     def close(self) -> None:
         self.cursor.close()

@@ -11,6 +11,7 @@ from typing import Any
 from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES, walk_files
 from mpidl.data.tables.folders import (
     ARROW_SUFFIXES,
+    inner_suffix,
     order_table_files,
 )
 from mpidl.data.tables.text.content import is_workbook
@@ -20,7 +21,7 @@ from mpidl.storage import read_bytes
 ID_BYTES = 1024  # longest id
 
 CORRECT = "correct this record"
-_PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
+UNDECODABLE_RECORD = "is not UTF-8 text; if the file has another encoding, name it with --encoding"
 _KINDS = {".jsonl": "json", ".ndjson": "json", ".json": "json", ".csv": "csv", ".tsv": "csv"}
 _KINDS |= dict.fromkeys(ARROW_SUFFIXES, "arrow") | dict.fromkeys(IMAGE_SUFFIXES, "image")
 _KINDS |= {".txt": "lines"}
@@ -29,8 +30,7 @@ _AUXILIARY = re.compile(r"(?i)[._].*|readme.*|licen[sc]e.*|.*\.(md|sig)|dataset_
 
 def record_kind(path: Path) -> str:
     """Return "json", "csv", "arrow", "image" or "lines" by a file's suffix; "" for another."""
-    suffix = (path.with_suffix("") if path.suffix.lower() in _PACKED else path).suffix.lower()
-    return _KINDS.get(suffix) or ("csv" if is_workbook(path) else "")
+    return _KINDS.get(inner_suffix(path)) or ("csv" if is_workbook(path) else "")
 
 
 def expand_folders(paths: Sequence[Path]) -> list[Path]:

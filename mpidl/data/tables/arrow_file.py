@@ -17,9 +17,15 @@ from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.data.tables.arrays import one
-from mpidl.data.tables.folders import JSON_SUFFIXES, list_table_files, partition_columns
+from mpidl.data.tables.folders import (
+    JSON_SUFFIXES,
+    inner_suffix,
+    list_table_files,
+    partition_columns,
+)
 from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import ROWS, StoredTable, unique_names
+from mpidl.data.tables.text.content import TextBytes, open_bytes
 from mpidl.errors import DataError
 from mpidl.pretrained.limits import find_nesting_problem
 from mpidl.storage import is_sealed
@@ -59,6 +65,7 @@ class ArrowTable(StoredTable):
         named: Columns that the user or a trained model names; see `partition_columns`.
         peek: Open only the first file.
         batch_bytes: The approximate size of the Parquet rows that are decoded at a time.
+        encoding: The encoding of JSON files; see `open_bytes`.
 
     Attributes:
         edges: The first row of each row group, and the number of rows.
@@ -75,10 +82,13 @@ class ArrowTable(StoredTable):
         *,
         peek: bool = False,
         batch_bytes: int = BATCH_BYTES,
+        encoding: str | None = None,
     ) -> None:
         files, constants = list_table_files(paths), partition_columns(paths, named)
         self._parts = [
-            _with_constants(_open(path, batch_bytes), {k: v[index] for k, v in constants.items()})
+            _with_constants(
+                _open(path, batch_bytes, encoding), {k: v[index] for k, v in constants.items()}
+            )
             for index, path in enumerate(files[:1] if peek else files)
         ]
         self.paths, self.share = files, share
@@ -146,8 +156,8 @@ class _Cursor:
         return [self._buffered[n][low:high] for n, low, high in overlaps(edges, start, stop)]
 
 
-def _open(path: Path, batch_bytes: int) -> ArrowFile:
-    is_json = path.name.lower().endswith(JSON_SUFFIXES)
+def _open(path: Path, batch_bytes: int, encoding: str | None) -> ArrowFile:
+    is_json = inner_suffix(path) in JSON_SUFFIXES
     try:
         with open_plaintext(path) as raw:
             signature = raw.read(4)
@@ -158,7 +168,7 @@ def _open(path: Path, batch_bytes: int) -> ArrowFile:
             file = ipc.open_file(decrypted or arrow.memory_map(str(path)))
             return _of_batches(path, file.schema, file.get_batch, file.num_record_batches)
         if is_json:
-            table = _read_json(path)
+            table = _read_json(open_bytes(path, encoding))
         else:
             table = ipc.open_stream(decrypted or arrow.memory_map(str(path))).read_all()
         batches = table.to_batches()
@@ -167,17 +177,17 @@ def _open(path: Path, batch_bytes: int) -> ArrowFile:
         raise unusable(error, path, _JSON_REMEDY if is_json else _REMEDY) from error
 
 
-def _read_json(path: Path) -> Any:
+def _read_json(text: TextBytes) -> Any:
     """Parse a JSONL table. Nested keys become columns such as "meta.site"."""
 
     def parse(fields: Sequence[Any], others: str = "infer") -> Any:
-        stream = arrow.input_stream(str(path))  # decompresses by the suffix
         options = json.ParseOptions(arrow.schema(fields), unexpected_field_behavior=others)
-        return json.read_json(stream, json.ReadOptions(False, LINE_BYTES), options)
+        with text.open() as stream:
+            return json.read_json(stream, json.ReadOptions(False, LINE_BYTES), options)
 
-    _check_lines(path)
+    _check_lines(text)
     table = parse([])
-    if path.suffix.lower() == ".json" and table.num_rows == 1:
+    if inner_suffix(text.path) == ".json" and table.num_rows == 1:
         raise ValueError("it holds a single JSON object")
     # Arrow converts date strings to UTC timestamps, and integers beyond int64 to floats.
     fields = [_keep_strings(field) for field in table.schema]
@@ -192,12 +202,16 @@ def _read_json(path: Path) -> Any:
     return table
 
 
-def _check_lines(path: Path) -> None:
-    """Reject lines that would overflow the stack or the buffer of Arrow's parser."""
-    with io.BufferedReader(arrow.input_stream(str(path))) as file:
+def _check_lines(text: TextBytes) -> None:
+    """Reject lines that are not text, or would overflow the stack or the buffer of the parser."""
+    with text.open() as stream:
+        file = io.BufferedReader(arrow.input_stream(stream, compression=None))
         for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES), b""), 1):
             if problem := "is too long" if len(line) == LINE_BYTES else find_nesting_problem(line):
-                raise DataError(f"line {number} {problem}", file=path, remedy="correct that line")
+                what = f"line {number} {problem}"
+                raise DataError(what, file=text.path, remedy="correct that line")
+            if "\0" in line.decode():
+                raise text.explain_undecodable(f"zero byte in line {number}")
 
 
 def _keep_strings(field: Any) -> Any:

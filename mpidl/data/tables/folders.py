@@ -13,9 +13,15 @@ from mpidl.data.sources.questions import or_opener
 from mpidl.errors import DataError
 
 ARROW_SUFFIXES = (".parquet", ".pq", ".arrow", ".arrows", ".feather")
-JSON_SUFFIXES = (".jsonl", ".ndjson", ".json", ".jsonl.gz", ".json.gz", ".jsonl.zst")
+JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
+PACKED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _SKIPPED = re.compile(r"(^|/)([._]|cache-)[^/=]*(/|$)")  # auxiliary files of Spark and `datasets`
 _SPLIT = re.compile(r"(?:^|/)(train|validation|valid|val|dev|test)(?=[-./])")
+
+
+def inner_suffix(path: Path) -> str:
+    """Return a file's suffix in lowercase, without that of its compression."""
+    return (path.with_suffix("") if path.suffix.lower() in PACKED_SUFFIXES else path).suffix.lower()
 
 
 def is_table_folder(path: Path) -> bool:

@@ -9,7 +9,6 @@ import pytest
 
 from mpidl.checkpoint import Meta
 from mpidl.checkpoint.settings import was_trained_with_template
-from mpidl.inference.inputs.prompt_lines import read_prompt_lines
 from mpidl.migrations import checkpoint_14
 from mpidl.modeling.chat_template import trains_with_template
 from mpidl.pretrained.processor import Processor, ProcessorSettings
@@ -65,21 +64,3 @@ def test_the_settings_decide_for_an_earlier_run(release, name, source, expected)
     facts = checkpoint_14.migrate(stored)
     meta = Meta.of({"model": {}}, uses_chat_template=facts.get("uses_chat_template"))
     assert was_trained_with_template(meta, config) is expected
-
-
-@pytest.mark.parametrize(
-    ("name", "text", "has_lines"),
-    [
-        ("a.csv", "Once upon a time", True),
-        ("a.csv", "Well, then\nOnce upon\nThe end", True),
-        ("a.tsv", "Once upon\nThe end", True),
-        ("a.jsonl", "Once upon", True),
-        ("a.csv", "My question;My answer\na;b\nc;d\nmalformed", False),
-        ("a.csv", "prompt", False),
-        ("a.jsonl", '{"prompt": ', False),
-    ],
-    ids=["one line", "a comma", "tsv", "no JSON", "short row", "header only", "broken JSON"],
-)
-def test_records_with_a_mistake_are_not_read_as_lines(name, text, has_lines, tmp_path):
-    (tmp_path / name).write_text(text)
-    assert read_prompt_lines(tmp_path / name, "") == (text.split("\n") if has_lines else [])

@@ -73,7 +73,6 @@ class TextRows:
     """The rows of one file below its header.
 
     Attributes:
-        encoding: Python codec name.
         start: Byte offset of the first row.
         lines: Number of lines before the first row.
         stop: Byte offset of the end of the last row.
@@ -84,7 +83,6 @@ class TextRows:
     text: TextBytes
     dialect: Dialect
     header: TableHeader
-    encoding: str = "utf-8"
     start: int = 0
     lines: int = 0
     stop: int = 0
@@ -160,12 +158,10 @@ class TextRows:
         return sum(map(len, lines))
 
     def decode(self, data: bytes) -> str:
-        return data.decode(self.encoding, "replace")
+        return data.decode(errors="replace")
 
     def parse(self, data: bytes, types: Types, comma: bool = False) -> Any:
         """Parse rows with pyarrow, including rows to skip; return None if any is irregular."""
-        if self.encoding != "utf-8":
-            data = self.decode(data).encode()
         return parse_rows(data, self.dialect, types, comma)
 
     def careful(self, data: bytes, start: int) -> Iterator[Row]:

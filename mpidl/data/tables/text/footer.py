@@ -29,7 +29,7 @@ _PROSE = re.compile(r": |^[*(©]|(\S+ ){4}")  # an incomplete row does not start
 Tail = Sequence[tuple[int, str]]  # the byte offset and the text of each line
 
 
-def read_tail(text: TextBytes, encoding: str, size: int) -> tuple[Tail, int]:
+def read_tail(text: TextBytes, size: int) -> tuple[Tail, int]:
     """Return about `size` bytes of lines up to the last nonempty row, and the end offset."""
     for start in dict.fromkeys((max(0, (text.size or 0) - size), 0)):
         data = b""
@@ -43,9 +43,7 @@ def read_tail(text: TextBytes, encoding: str, size: int) -> tuple[Tail, int]:
     rest = data[filled:].splitlines(keepends=True)[:1]
     lines = b"".join((data[:filled], *rest)).splitlines(keepends=True)
     offsets = list(accumulate(map(len, lines), initial=start))
-    tail = [
-        (at, line.decode(encoding, "replace")) for at, line in zip(offsets, lines, strict=False)
-    ]
+    tail = [(at, line.decode(errors="replace")) for at, line in zip(offsets, lines, strict=False)]
     return tail[bool(start) :], offsets[-1]  # the first line may be incomplete
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from string import ascii_lowercase
 from typing import Any
 
 import numpy as np
@@ -39,7 +40,11 @@ def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.core
 @settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(st.binary(min_size=3, max_size=60), st.integers(1, 9), st.integers(0, 60))
+@given(
+    st.text(ascii_lowercase + " \n", min_size=3, max_size=60).map(str.encode),
+    st.integers(1, 9),
+    st.integers(0, 60),
+)
 def test_every_byte_but_the_first_is_a_target_once(
     tmp_path: Path, raw: bytes, window: int, cut: int
 ) -> None:

@@ -63,7 +63,6 @@ SAME: dict[str, str | bytes] = {
     "no end of the last line": "a,b\n1,2\n3,4\n5,6",
     "a mark": b"\xef\xbb\xbfa,b\n" + BELOW.encode(),
     "Unicode text of Excel": "a\tb\r\n1\t2\r\n3\t4\r\n5\t6\r\n".encode("utf-16"),
-    "UTF-16 without a mark": ("a,b\n" + BELOW).encode("utf-16-be"),
     "the separator told": "sep=;\r\na;b\r\n1;2\r\n3;4\r\n5;6\r\n",
     "gzip": gzip.compress(("a,b\n" + BELOW).encode()),
     "several gzip members": gzip.compress(b"a,b\n1,") + gzip.compress(b"2\n3,4\n5,6\n"),
@@ -182,13 +181,6 @@ FOUND: dict[
         [("2024", "5", "7", "1")] * 5,
         {"YY": "yr", "wind": "m/s", "gust": "m/s", "t": "s"},
         "",
-    ),
-    "Windows-1252": (
-        "k,a\nKöln,5 €\n".encode("cp1252"),
-        ("k", "a"),
-        [("Köln", "5 €")],
-        {},
-        "Windows-1252",
     ),
     "ids with a mark": ("id,a\n#1,2\n#2,3\n", ("id", "a"), [("#1", "2"), ("#2", "3")], {}, ""),
     "names that come twice": (

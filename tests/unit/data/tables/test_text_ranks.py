@@ -120,7 +120,7 @@ def test_bytes_that_are_no_text_are_found_where_they_are(
         content.decode("utf-8-sig")
     with raises(DataError, file=tmp_path / name) as caught:
         open_text([tmp_path / name])
-    assert str(expected.value) in str(caught.value)
+    assert f"in position {expected.value.start}" in str(caught.value)
 
 
 def test_memory_is_that_of_a_piece(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

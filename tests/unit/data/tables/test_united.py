@@ -31,7 +31,7 @@ ENGLISH = "Stoff,Ausbeute [%],Zeit,Temperatur [°C],Fluss\n" + "".join(
 @pytest.fixture
 def files(tmp_path: Path) -> list[Path]:
     found = [tmp_path / name for name in ("Januar 2024.csv", "Februar.csv", "Maerz.parquet")]
-    found[0].write_bytes(GERMAN.encode("cp1252"))
+    found[0].write_bytes(GERMAN.encode("utf-16"))
     found[1].write_text(ENGLISH, encoding="utf-8")
     march = {
         "Temperatur": [90.5, 91.5],
@@ -42,13 +42,6 @@ def files(tmp_path: Path) -> list[Path]:
     }
     parquet.write_table(arrow.table(march), found[2])
     return found
-
-
-def test_the_unit_of_a_column_in_windows_1252(files: list[Path]) -> None:
-    """No other byte of the file is beyond ASCII."""
-    source = open_source(files[:1])
-    assert source.plan is not None and source.plan.columns["Temperatur"].unit == "°C"
-    assert any("Windows-1252" in note for note in source.notes)
 
 
 def test_each_file_is_read_by_its_own_rules(files: list[Path]) -> None:

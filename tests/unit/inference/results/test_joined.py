@@ -74,7 +74,7 @@ def test_decimal_commas_do_not_change_class_names(tmp_path: Path) -> None:
 
 def test_a_table_of_excel_stays_one(tmp_path: Path) -> None:
     """With its separator, decimal commas, and a mark by which Excel knows UTF-8."""
-    table = "Ort;T °C\nKöln;1,5\nBonn;2,25\n".encode("cp1252")
+    table = "Ort;T °C\nKöln;1,5\nBonn;2,25\n".encode("utf-8-sig")
     found = join(tmp_path, {"a.csv": table}, spec("flow"), value=np.array([0.5, 1.25]))
     text = "Ort;T °C;flow_predicted\nKöln;1,5;0,5\nBonn;2,25;1,25\n"
     assert found == text.encode("utf-8-sig")
