@@ -47,6 +47,9 @@ class EvaluateCommand(Command, frozen=True):
             --data.
         plot: Plot predictions beside the truth, or the confusion matrix, to this file (needs
             matplotlib).
+        label_files: Take the labels from these files, as for `mpidl shard`.
+        skip_unmatched: With --label-files: skip the inputs and the labels that have no partner,
+            instead of rejecting them.
         out: Also write the metrics to this .json file, which makes the job resumable.
     """
 
@@ -68,6 +71,8 @@ class EvaluateCommand(Command, frozen=True):
     restart: Restart = False
     errors: ErrorFile = None
     opener: OpenFunction = ""
+    label_files: Annotated[tuple[Path, ...], Flag(metavar="PATTERN")] = ()
+    skip_unmatched: bool = False
 
     def run(self) -> JsonObject:
         """Evaluate the model. Collective."""
@@ -95,13 +100,14 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
             option = "--arg" if args.arguments else "--open"
             what = f"{option} does not apply to the run's own held-out data"
             raise ConfigError(what, option=option, remedy="remove it, or name the data")
+        source = args.reading.for_source() | _choose_label_files(args)
         if not args.data:
             choice = DataChoice.held_out(predictor.config.data, str(args.checkpoint))
     settings = PredictionSettings(
         outputs=None,
         metrics=True,
         overwrite=args.overwrite,
-        source=args.reading.for_source(),
+        source=source,
         seal_for=args.seal_for,
         arguments=choice.arguments,
         errors=args.errors,
@@ -130,6 +136,22 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
     if comparison.baselines:
         summary["baselines"] = comparison.record()
     return summary | result.record() | dict(result.details) | {"checkpoint": str(predictor.path)}
+
+
+def _choose_label_files(args: EvaluateCommand) -> dict[str, Any]:
+    """Return the arguments of `open_source` for --label-files."""
+    from mpidl.data.sources.layout.file_order import expand_patterns
+    from mpidl.inference.inputs.samples import is_dataset
+
+    if not args.label_files:
+        return {}
+    if not args.data or is_dataset([Path(args.data)]):
+        what = "applies only to raw files, since a dataset has its own labels"
+        raise ConfigError(what, option="--label-files", remedy="name the raw inputs, or omit it")
+    files = tuple(expand_patterns(args.label_files))
+    for path in files:
+        args.audit.add_data(path)
+    return {"label_files": files, "skips_unmatched": args.skip_unmatched}
 
 
 def _draw(

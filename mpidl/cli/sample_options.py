@@ -55,8 +55,11 @@ class SampleFlags(OptionGroup, frozen=True):
             Days of the week that never occur, such as weekends, do not count as missing.
         skip_empty: Skip the samples, or the time steps and their windows, in which a feature or a
             label has no value at all.
-        label_files: Take the labels from these files, which pair up with the others in order. A
-            label with the name of a feature becomes NAME_label.
+        label_files: Take the labels from these files. They are joined to the inputs by an id, a
+            time or the names of the files, or else by position. A label with the name of a feature
+            becomes NAME_label.
+        skip_unmatched: With --label-files: skip the inputs and the labels that have no partner,
+            instead of rejecting them.
     """
 
     split: Annotated[str | None, Flag(metavar="F,F")] = None
@@ -77,6 +80,7 @@ class SampleFlags(OptionGroup, frozen=True):
     skip_gaps: bool = False
     skip_empty: bool = False
     label_files: Annotated[tuple[Path, ...], Flag(metavar="PATTERN")] = ()
+    skip_unmatched: bool = False
 
     def choose(self, reading: ReadingOptions, *, shuffle: bool = False) -> SampleChoice:
         """Return the options of the planner."""
@@ -87,6 +91,8 @@ class SampleFlags(OptionGroup, frozen=True):
         from mpidl.data.sources.layout.file_order import expand_patterns
 
         given = reading.for_source()
+        if self.skip_unmatched:
+            given["skips_unmatched"] = True
         selection = ReadingPlan(picks=read_picks(self.sel, self.isel), skips_gaps=self.skip_gaps)
         return SampleChoice(
             features=given.pop("features", ()),

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec import structs
 
 from mpidl.comm.context import Context, together
+from mpidl.data.formats.label_files import open_with_labels
 from mpidl.data.formats.merging import group_files, merge_sources
 from mpidl.data.formats.mixed_folders import FolderChoice
 from mpidl.data.formats.recipes import reject_recipe_format
@@ -49,6 +50,7 @@ from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files, require_existing
 from mpidl.data.sources.variables import counts_360_day_months
 from mpidl.data.storage.hdf5 import has_writer, is_hdf5
+from mpidl.data.tables.folders import is_table_folder
 from mpidl.data.tables.importer import TableImporter, open_apart, open_paired
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
@@ -95,6 +97,7 @@ _FLAGS = (
     "only_labels",
     "fixed_axes",
     "label_files",
+    "skips_unmatched",
 )
 _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
@@ -143,6 +146,14 @@ def open_source(
     labels = (label,) if isinstance(label, str) else tuple(label or ())
     roles = Roles(tuple(features), labels, missing, known or {}, plan)
     context: Context | None = options.get("context")
+    if files := options.get("label_files"):
+        with together(context, "pairing the files"):
+            is_table = not options.get("in_place") and are_tables([*paths, *files], format)
+        if not is_table:
+            del options["label_files"]
+            named = {"label": labels, "features": features, "known": known, "format": format}
+            given = options | named | {"channels": channels, "missing": missing, "plan": plan}
+            return open_with_labels(_open_side, paths, files, given)
     declared = options.pop("aligned_axes", None)
     folders = FolderChoice()
     try:
@@ -162,6 +173,28 @@ def open_source(
         for warning in folders.warnings:
             logger.warning(warning)
     return source
+
+
+def _open_side(paths: Sequence[Path], others: Sequence[Path], given: Mapping[str, Any]) -> Source:
+    """Open inputs or labels, without the options that only the other files' format has."""
+    with together(given.get("context"), "pairing the files"):
+        foreign = _list_options(others[0]) - _list_options(paths[0])
+        if are_tables(paths):
+            is_table_format = given.get("format") in _list_formats(paths[0])
+            foreign |= {"channels"} if is_table_format else {"channels", "format"}
+    return open_source(paths, **{key: given[key] for key in given.keys() - foreign})
+
+
+def _list_formats(path: Path) -> list[str]:
+    return [name for name, importer in IMPORTERS.items() if importer.accepts(path)]
+
+
+def _list_options(path: Path) -> set[str]:
+    """Return the format options that may apply to a path."""
+    formats = [] if find_results(path) else _list_formats(path)
+    if not formats or formats[0] in _NAMED:  # the options themselves may choose among these
+        formats += _NAMED
+    return {key for name in formats for key in IMPORTERS.options(name).keys()}
 
 
 def _is_on_all_ranks(error: DataError, context: Context | None) -> bool:
@@ -375,14 +408,13 @@ def open_tables(
 
 
 def are_tables(paths: Sequence[Path], format: str | None = None) -> bool:
-    """Return whether all paths are files that hold a table.
-
-    Raises:
-        DataError: A file is missing, or has an unknown format.
-    """
-    importers = (_choose_importer([path], format, {})[0] for path in paths)
+    """Return whether all paths hold a table."""
+    try:
+        importers = [_choose_importer([path], format, {})[0] for path in paths]
+    except DataError:  # such as a folder, which only the options tell how to read
+        return False
     is_table = all(issubclass(importer, TableImporter) for importer in importers)
-    return is_table and all(find_results(path) or path.is_file() for path in paths)
+    return is_table and all(find_results(p) or p.is_file() or is_table_folder(p) for p in paths)
 
 
 def choose_importers(

@@ -19,7 +19,7 @@ from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import sample_axis
-from mpidl.data.sources.grids.pairing import have_same_rows, pair_rows
+from mpidl.data.sources.grids.pairing import pair_rows
 from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.selection import without_fields
@@ -50,18 +50,23 @@ def group_files(
     return groups if pairs and are_apart else {}
 
 
-def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]], *, by_position: bool) -> Source:
+def merge_sources(
+    parts: Sequence[tuple[Sequence[Path], Source]], *, by_position: bool, is_joined: bool = False
+) -> Source:
     """Return one source with the fields of all `parts`, which are pairs of files and their source.
 
     A part without a sample axis, such as a terrain map, is repeated for each sample.
+
+    Args:
+        is_joined: Whether `pair_rows` has put the samples into one order.
 
     Raises:
         DataError: The parts differ in their samples or times.
     """
     timed = [(name_files(paths), source) for paths, source in parts if not _is_static(source)]
     static = [(name_files(paths), source) for paths, source in parts if _is_static(source)]
-    if not by_position:
-        timed[1:] = [(where, pair_rows(source, timed[0][1])) for where, source in timed[1:]]
+    for number, part in enumerate(timed[1:] if not (by_position or is_joined) else (), 1):
+        timed[number] = part[0], pair_rows(timed[0], part)[1]
     samples = (timed or static)[0][1].samples
     named = [*timed, *((where, _repeated(source, samples)) for where, source in static)]
     for first, second in combinations(named, 2):
@@ -93,30 +98,25 @@ def pair_sources(
     labels: tuple[Sequence[Path], Source],
     *,
     by_position: bool,
+    skips_unmatched: bool,
 ) -> Source:
     """Return the features of one source with the labels of another; NAME_label if names clash.
 
     Raises:
         DataError: The files do not pair up.
     """
+    if not (_is_static(inputs[1]) or _is_static(labels[1])):
+        sides = ((name_files(paths), source) for paths, source in (inputs, labels))
+        ours, theirs = pair_rows(*sides, by_position=by_position, skips_unmatched=skips_unmatched)
+        inputs, labels = (inputs[0], ours), (labels[0], theirs)
     features = without_fields(inputs[1], inputs[1].labels)
-    if not by_position:
-        labels = labels[0], pair_rows(labels[1], inputs[1])
-    ours, theirs = (source.places and source.places.blocks for source in (inputs[1], labels[1]))
-    is_proven = have_same_rows(labels[1], inputs[1])
-    if ours and theirs and ours.rows.length == theirs.rows.length and not is_proven:
-        for block in np.flatnonzero(ours.rows.values != theirs.rows.values)[:1].tolist():
-            counts = [f"{blocks.rows.values[block]:,}" for blocks in (theirs, ours)]
-            what = f"has {counts[0]} samples, but its partner {ours.file(block)} has {counts[1]}"
-            remedy = "give the inputs and the labels in the same order"
-            raise DataError(what, file=theirs.file(block), option="--label-files", remedy=remedy)
     kept = (name for name, field in labels[1].fields.items() if field.role == "label")
     names = {name: f"{name}_label" if name in features.fields else name for name in kept}
     known = {name: entry for name, entry in features.metadata.items() if name in features.fields}
     features = replace(features, metadata=known)
     renamed = _renamed(labels[1], names)
-    paired = replace(renamed, places=None)  # so that it is not paired again
-    merged = merge_sources([(inputs[0], features), (labels[0], paired)], by_position=by_position)
+    parts = [(inputs[0], features), (labels[0], renamed)]
+    merged = merge_sources(parts, by_position=by_position, is_joined=True)
     sizes = {**features.sizes, **{names[n]: s for n, s in labels[1].sizes.items() if n in names}}
     notes = (*features.notes, *(n for n in labels[1].notes if n not in features.notes))
     return replace(

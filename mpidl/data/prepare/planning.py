@@ -15,8 +15,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.data.formats import are_tables, open_source
-from mpidl.data.formats.merging import pair_sources
+from mpidl.data.formats import open_source
 from mpidl.data.prepare.dated import find_thinning, select_samples
 from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
@@ -32,20 +31,17 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.grids.aligning import (
-    align_and_pick,
     align_source,
-    find_moved_blocked_axes,
-    report_joined,
     report_step,
 )
-from mpidl.data.sources.layout.row_ids import compare_id_arrays
+from mpidl.data.sources.layout.row_ids import require_same_ids
 from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
 from mpidl.data.sources.samples import pad_ragged
-from mpidl.data.sources.selection import find_filled, keeping_first, labeled_only, narrowed, subset
+from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
 from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import find_grids
-from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.errors import ConfigError, DataError
 
 ALL_ROWS = (0, None)
 OpenCode = Callable[[dict[str, Any]], Source]  # takes the arguments of `open_source`
@@ -171,7 +167,8 @@ class _Planner:
         if self._open_code is not None:
             source = self._open_code(given)
         elif self._choice.label_files:
-            source = narrowed(self._open_with_labels(given))
+            files = tuple(self._choice.label_files)
+            source = narrowed(open_source(self._paths, **given, label_files=files))
         elif earlier is not None:
             source = open_as_planned(self._paths, given, self._specified, has_labels=True)
         else:
@@ -179,7 +176,7 @@ class _Planner:
         with together(context, "padding the samples"):
             source = replace(source, notes=(*source.notes, *self._note_unused(source)))
             if not self._by_position and (context is None or context.is_root):
-                source = source.with_notes(compare_id_arrays(source, self._windows is not None))
+                require_same_ids(source, self._windows is not None)
             if pad is not None:
                 fields = earlier.fields if earlier else {}
                 source = pad_ragged(source, pad, {name: f.shape for name, f in fields.items()})
@@ -201,46 +198,6 @@ class _Planner:
             return []
         options = shlex.join(word for name in files.features for word in ("--feature", name))
         return [f"the dataset of --like lacks {', '.join(added)}; {options} leaves them out"]
-
-    def _open_with_labels(self, given: dict[str, Any]) -> Source:
-        """Pair the named fields of any files, or else all columns of tables. Collective."""
-        choice = self._choice
-        context = given["context"]
-        failure: MpidlError = ConfigError(
-            "--label-files needs the names of the arrays",
-            option="--label-files",
-            remedy="add --feature and --label",
-        )
-        if choice.labels and choice.features:
-            try:
-                return self._open_pairs(given)
-            except DataError as error:  # an option may name a column that only one table has
-                if context is not None and context.size > 1 and not error.agreed:
-                    raise
-                failure = error
-        with together(context, "pairing the files"):
-            files = [*self._paths, *choice.label_files]
-            if given.get("in_place") or not are_tables(files, given.get("format")):
-                raise failure
-        return open_source(self._paths, **given, label_files=tuple(choice.label_files))
-
-    def _open_pairs(self, given: dict[str, Any]) -> Source:
-        """Open the features and the labels from their own files. Collective."""
-        plan, files = given["plan"], self._choice.label_files
-        options = given | {"plan": structs.replace(plan, picks=())}
-        inputs = open_source(self._paths, **(options | {"label": ()}))
-        options = {key: value for key, value in options.items() if key not in ("known", "training")}
-        labels = open_source(files, **(options | {"features": (), "only_labels": True}))
-        with together(given["context"], "pairing the files"):
-            by_position = self._by_position
-            paired = pair_sources((self._paths, inputs), (files, labels), by_position=by_position)
-            paired = report_joined(keeping_first(paired))
-            blocked = find_moved_blocked_axes(paired)
-        if blocked and "fixed_axes" not in given:
-            return self._open_pairs(given | {"fixed_axes": blocked})
-        with together(given["context"], "aligning the files"):
-            is_new = self._earlier is None
-            return align_and_pick(paired, plan, self.where, by_position=by_position, is_new=is_new)
 
     def _align_with_earlier(self, source: Source) -> Source:
         """Return the samples or time steps in the order of the dataset of --like."""

@@ -81,6 +81,8 @@ class Roles:
         fixed_axes: The names or meanings of the axes along which files are not aligned.
         only_labels: Whether the features come from other files.
         label_files: The tables whose rows hold the labels of the input tables.
+        skips_unmatched: Leave out the inputs and the labels whose keys have no partner.
+        keeps_empty_rows: Whether a row of empty cells in a text table is a row.
         split_by: The column that decides the split, on which the caller adds its own note.
     """
 
@@ -103,6 +105,8 @@ class Roles:
     fixed_axes: tuple[str, ...] = ()
     split_by: str = ""
     label_files: tuple[Path, ...] = ()
+    skips_unmatched: bool = False
+    keeps_empty_rows: bool = False
 
     @property
     def label(self) -> str | None:

@@ -82,16 +82,20 @@ def open_apart(
 def open_paired(
     importers: Importers, paths: Sequence[Path], roles: Roles, context: Context | None = None
 ) -> Source:
-    """Join tables with `roles.label_files` row by row. Collective if `context` is given.
+    """Join tables with `roles.label_files`. Collective if `context` is given.
 
     Args:
         importers: The importer and its options for each of `paths`, and then each label file.
     """
-    from mpidl.data.tables.paired import PairedTable
+    from mpidl.data.tables.paired import Parts, pair_tables
+
+    def open_sides(keeps_empty_rows: bool) -> tuple[Parts, Parts]:
+        chosen = replace(roles, keeps_empty_rows=keeps_empty_rows)
+        parts = _open_each(importers, [*paths, *roles.label_files], chosen)
+        return parts[: len(paths)], parts[len(paths) :]
 
     with together(context, "pairing the tables"):
-        parts = _open_each(importers, [*paths, *roles.label_files], roles)
-        file = PairedTable(parts[: len(paths)], parts[len(paths) :], roles)
+        file = pair_tables(open_sides, roles)
     return _read(file, [*paths, *roles.label_files], file.roles, context)
 
 

@@ -373,7 +373,9 @@ def _describe_places(
     lengths = table.file.lengths if sum(table.file.lengths) == rows else [rows]
     ids = tuple(name for name, plan in layout.columns.items() if plan.kind == "id")
     blocks = SampleBlocks.of([""] * len(lengths), lengths)
-    return SourcePlaces(blocks, column=column, ids=ids, find_infinity=find_infinity)
+    return SourcePlaces(
+        blocks, column=column, ids=ids, find_infinity=find_infinity, columns=table.file.names
+    )
 
 
 def _exact_values(

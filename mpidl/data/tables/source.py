@@ -43,6 +43,7 @@ class TableFile(ABC):
         lines: The user's choice of lines in a text file, which the reading plan stores.
         origins: The name in the file of each renamed column.
         comma: Whether floats are parsed from text with decimal commas.
+        has_empty_rows: Whether rows of a text file may have been skipped for having no value.
     """
 
     names: tuple[str, ...]
@@ -55,6 +56,7 @@ class TableFile(ABC):
     lines: LinePlan | None = None
     origins: Mapping[str, str] = {}
     comma: bool = False
+    has_empty_rows: bool = False
 
     @abstractmethod
     def pieces(self, names: Sequence[str]) -> Iterator[Piece]:

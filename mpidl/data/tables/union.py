@@ -29,7 +29,8 @@ from mpidl.data.tables.columns.kinds import (
     plan_numbers,
 )
 from mpidl.data.tables.columns.names import match_names
-from mpidl.data.tables.scan import WantedColumn, read_whole, scan_columns
+from mpidl.data.tables.columns.profile import Place
+from mpidl.data.tables.scan import WantedColumn, read_whole, scan_columns, shifted
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.stored import HeldTable, StoredTable, is_array
 from mpidl.errors import DataError
@@ -70,7 +71,7 @@ class UnitedTable(HeldTable):
             notes += file.notes
             notes += describe_other_units(view.units, self.units, path.name, "an earlier file")
             self.units = {**view.units, **self.units}
-            tables.append(_read_columns(view, roles, str(path), is_paired=is_paired))
+            tables.append(read_columns(view, roles, str(path), view.names, is_paired=is_paired))
         if key := _shared_key(tables):
             tables = [{name: cells for table in tables for name, cells in table.items()}]
             self.paths = self.paths[:1]
@@ -187,9 +188,11 @@ def _shared_key(tables: Sequence[Mapping[str, Any]]) -> str:
     return next((n for n, each in columns.items() if len(each[0].unique()) == len(each[0]) > 1), "")
 
 
-def _read_columns(file: TableFile, roles: Roles, where: str, *, is_paired: bool) -> dict[str, Any]:
-    """Return a file's columns as floats, timestamps, strings or lists."""
-    plans = {name: roles.plan.column(name) for name in file.names}
+def read_columns(
+    file: TableFile, roles: Roles, where: str, names: Sequence[str], *, is_paired: bool = True
+) -> dict[str, Any]:
+    """Return some columns of a file as floats, timestamps, strings or lists."""
+    plans = {name: roles.plan.column(name) for name in names}
     kept = [name for name, specified in plans.items() if specified.kind != "drop"]
     lists = []
     if isinstance(file, StoredTable) and (is_paired or _find_lists(file, kept)):
@@ -205,13 +208,15 @@ def _read_columns(file: TableFile, roles: Roles, where: str, *, is_paired: bool)
         return read_whole(file, lists)
     scan = scan_columns(file, wanted)[0]
     marks = find_marks(((scan.profiles[c.name], c.specified) for c in wanted), file.separator)
-    columns = dict.fromkeys(file.names, arrow.nulls(scan.rows))
-    cells = read_whole(file, kept)
-    columns |= {name: cells[name] for name in lists}
-    for name, specified, _, gaps, _ in wanted:
-        about = Column(name, scan.profiles[name], specified, where=where, marks=marks)
-        columns[name] = _typed(cells[name], about, gaps, file)
-    return columns
+    columns = dict.fromkeys(names, arrow.nulls(scan.rows))
+    pieces: dict[str, list[Any]] = {name: [] for name in kept}
+    for start, batch in file.whole().pieces(kept):  # as strings, all cells may not fit in memory
+        for name in lists:
+            pieces[name].append(batch[name])
+        for name, specified, _, gaps, _ in wanted:
+            about = Column(name, scan.profiles[name], specified, where=where, marks=marks)
+            pieces[name].append(_typed(batch[name], about, gaps, shifted(file.place, start)))
+    return columns | {name: arrow.concat_arrays(pieces.pop(name)) for name in kept}
 
 
 def _find_lists(file: StoredTable, names: Collection[str]) -> list[str]:
@@ -219,7 +224,7 @@ def _find_lists(file: StoredTable, names: Collection[str]) -> list[str]:
     return [name for name, field in fields if name in names and is_array(field.type)]
 
 
-def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> Any:
+def _typed(cells: Any, about: Column, gaps: Sequence[str], place: Place) -> Any:
     """Convert a column to a type that does not depend on its file's notation."""
     profile, specified = about.profile, about.specified
     if not profile.cells or specified.kind in _AS_TEXT or is_id(about.name, specified):
@@ -228,7 +233,7 @@ def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> A
         return _texts(cells)
     if profile.plain + profile.written == profile.cells and (plan := plan_numbers(about)):
         encoder = Encoder(about.name, about.where, plan, gaps, is_label=True)
-        numbers = encoder.encode(cells, file.place).astype(np.float64)
+        numbers = encoder.encode(cells, place).astype(np.float64)
         is_exact = not profile.whole or profile.written or max(map(abs, profile.extent)) < 2**53
         return to_arrow(numbers) if is_exact else _texts(cells)
     if profile.dates == profile.cells:

@@ -641,7 +641,7 @@ def identify_samples(paths: Sequence[Path], options: Mapping[str, Any]) -> str:
         DataError: A file cannot be accessed.
     """
     digest = hashlib.sha256()
-    for path in paths:
+    for path in (*paths, *options.get("label_files", ())):
         if (results := find_results(path)) and (plan := results.plan):
             function = plan.name.rpartition(":")[2]
             digest.update(ascii((plan.sha256, function, sorted(plan.arguments.items()))).encode())

@@ -251,11 +251,16 @@ class PredictionJob:
         settings = self.settings
         if self._opener is not None and not settings.split:
             format = settings.source.get("format")
-            paths = resources.enter_context(
+            files = [*paths, *settings.source.get("label_files", ())]
+            opened = resources.enter_context(
                 self._opener.opening(
-                    paths, out, settings.seal_for, format, lambda: stop.stop_requested
+                    files, out, settings.seal_for, format, lambda: stop.stop_requested
                 )
             )
+            paths, labels = opened[: len(paths)], tuple(opened[len(paths) :])
+            if labels:
+                chosen = replace(settings, source={**settings.source, "label_files": labels})
+                self._open_work = WorkChooser(self.predictor, chosen, self.context)
         if settings.join:
             check = partial(choose_importers, paths, **settings.source)
             self.context.on_root(check, "checking --join")

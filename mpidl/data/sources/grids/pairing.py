@@ -1,31 +1,29 @@
-"""Pairs the samples of files that hold different variables: by time, or else by file name."""
+"""Finds the keys of sources that hold different variables of the same samples, and joins them."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
-from itertools import takewhile
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
-from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import FieldMetadata
-from mpidl.data.schema.grid_comparison import (
-    GridComparison,
-    Sides,
-    are_same_values,
-    find_order,
-    is_reordered,
-)
+from mpidl.data.schema.grid_comparison import Sides, are_same_values, find_order
+from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.join import Join, JoinSide, SharedColumn
 from mpidl.data.sources.layout.dates import Times, read_row_coordinate, write_time
-from mpidl.data.sources.layout.file_order import natural_key
-from mpidl.data.sources.layout.row_ids import compare_id_columns
-from mpidl.data.sources.selection import reordered
-from mpidl.data.sources.source import Source, name_files, read_values
-from mpidl.log import WarningText
+from mpidl.data.sources.layout.origins import KEY
+from mpidl.data.sources.layout.places import PLACE_NAMES, is_id_name, is_run_name
+from mpidl.data.sources.layout.row_ids import is_particle_id
+from mpidl.data.sources.selection import reordered, subset
+from mpidl.data.sources.source import Source, read_values
+from mpidl.errors import DataError
+
+SMALL_SAMPLE = 1 << 12  # bytes; shuffled samples up to this size are reordered in memory
 
 
 class _Rows(NamedTuple):
@@ -34,12 +32,6 @@ class _Rows(NamedTuple):
     name: str
     times: Times
     is_time: bool
-
-    @property
-    def is_counter(self) -> bool:
-        """Whether the values only number the rows, from 0 or 1."""
-        values = self.times.values
-        return any(np.array_equal(values, np.arange(len(values)) + start) for start in (0, 1))
 
 
 def _read_rows(known: FieldMetadata) -> _Rows | None:
@@ -81,142 +73,160 @@ def _describe_difference(actual: _Rows | None, expected: _Rows | None) -> Sides:
     return {repr(actual.name): (show(actual.times), show(expected.times))}
 
 
-def _find_distinct_rows(source: Source) -> _Rows | None:
-    rows = next(filter(None, map(_read_rows, source.metadata.values())), None)
-    if rows is None or len(np.unique(rows.times.values)) != source.samples:
-        return None
-    return rows
+def pair_rows(
+    inputs: tuple[str, Source],
+    labels: tuple[str, Source],
+    *,
+    by_position: bool = False,
+    skips_unmatched: bool | None = None,
+) -> tuple[Source, Source]:
+    """Return two sources with the same samples, in the order of the first; see `Join`.
 
-
-def have_same_rows(source: Source, partner: Source) -> bool:
-    """Return whether coordinates prove that two sources have the same samples, in one order."""
-    ours = _find_distinct_rows(source)
-    theirs = _find_distinct_rows(partner)
-    return bool(ours and theirs and are_same_values(ours.times.values, theirs.times.values))
-
-
-def pair_rows(source: Source, partner: Source) -> Source:
-    """Return `source` with its samples in the order of `partner`, and with notes on that."""
-    source = _order_like(source, partner)
-    return source.with_notes(compare_id_columns(source, partner))
-
-
-def _order_like(source: Source, partner: Source) -> Source:
-    if source.samples != partner.samples or not (source.places and partner.places):
-        return source
-    blocks = source.places.blocks
-    others = partner.places.blocks
-    if blocks.paths != others.paths and set(blocks.paths) == set(others.paths):
-        # As in Noise2Noise. Times and names would pair each file with itself.
-        pairs = _describe_pairs(others.paths, blocks.paths)
-        return source.with_notes([WarningText(f"the files label each other as given: {pairs}")])
-    ours = _find_distinct_rows(source)
-    theirs = _find_distinct_rows(partner)
-    if ours is None or theirs is None:
-        return _pair_by_name(source, blocks, others.paths)
-    order = find_order(ours.times.values, theirs.times.values)
-    if order is None or not is_reordered(order):
-        return source
-    is_same_id = ours.name == theirs.name and not (ours.is_counter or theirs.is_counter)
-    if not (is_same_id or (ours.is_time and theirs.is_time)):
-        return source  # shuffled ids beside a row counter; `compare_rows` reports them
-    result = GridComparison(reordered=_describe_difference(ours, theirs))
-    warnings = result.warnings(name_files(blocks.paths), name_files(others.paths))
-    return _with_rows(source, order).with_notes(warnings)
-
-
-def _pair_by_name(source: Source, blocks: SampleBlocks, partners: Sequence[str]) -> Source:
-    ranks, notes = match_file_names(blocks.paths, partners)
-    if ranks is not None:
-        order = np.argsort(blocks.per_sample(ranks[blocks.files.values]), kind="stable")
-        source = _with_rows(source, order)
-    return source.with_notes(notes)
-
-
-def match_file_names(
-    paths: Sequence[str], partners: Sequence[str]
-) -> tuple[Indices | None, list[str]]:
-    """Return the index of each path's partner, or None to keep the order, and notes on that."""
-    if len(paths) != len(partners) or len(paths) < 2:
-        return None, []
-    ours, titles = _find_varying_parts(paths)
-    theirs, wanted = _find_varying_parts(partners)
-    if titles and sorted(set(titles)) == sorted(titles) == sorted(wanted):
-        # x_run1_seed2.h5 matches y_seed2_run1.h5
-        ours = [tuple(key[titles.index(title)] for title in wanted) for key in ours]
-    if ours == theirs:
-        return None, [_describe_pairs(partners, paths)]
-    first = next(number for number, key in enumerate(ours) if key != theirs[number])
-    mismatch = f"{partners[first]} and {paths[first]}"
-    # An order that no pattern gives may be intended, as for labels that lag by a month.
-    is_chosen = not (_is_sorted(paths) and _is_sorted(partners))
-    if is_chosen or sorted(ours) != sorted(theirs) or len(set(ours)) < len(ours):
-        text = f"the names of {mismatch} do not match; {_describe_pairs(partners, paths)}"
-        return None, [WarningText(text)]
-    places = {key: number for number, key in enumerate(theirs)}
-    ranks = np.array([places[key] for key in ours])
-    pairs = _describe_pairs(partners, [paths[number] for number in np.argsort(ranks)])
-    text = (
-        f"the given order would pair {mismatch}, so the names decide: {pairs}; --by-position "
-        "keeps the given order"
-    )
-    return ranks, [WarningText(text)]
-
-
-def _is_sorted(paths: Sequence[str]) -> bool:
-    """Return whether mpidl or a shell, whose locale may ignore punctuation, gives this order."""
-    collated = [re.sub(r"[\W_]", "", path).casefold() for path in paths]
-    return any(keys == sorted(keys) for keys in ([*paths], [*map(natural_key, paths)], collated))
-
-
-def _describe_pairs(first: Sequence[str], second: Sequence[str]) -> str:
-    return f"paired {first[0]} with {second[0]}, ..., {first[-1]} with {second[-1]}"
-
-
-def _find_varying_parts(paths: Sequence[str]) -> tuple[list[tuple[str, ...]], list[str]]:
-    """Return the words and numbers that distinguish paths, and the fixed word before each.
-
-    For x_01.h5 and x_02.h5, these are [("1",), ("2",)] and ["x"].
+    Args:
+        inputs: The name of the files, and their samples.
     """
-    parts = [re.findall(r"[1-9][0-9]*|0(?![0-9])|[^\W\d_]+", path) for path in paths]
-    if len(set(map(len, parts))) > 1:
-        start = _count_common(parts)
-        end = _count_common([words[::-1] for words in parts])
-        return [tuple(words[start : len(words) - end]) for words in parts], []
-    titles = {}  # by column, because a folder may repeat the number of its file
-    title = ""
-    for column in zip(*parts, strict=True):
-        if len(set(column)) == 1:
-            title = column[0]
-        else:
-            titles[column] = title
-    return list(zip(*titles, strict=True)) or [()] * len(paths), list(titles.values())
+    ours, theirs = inputs[1], labels[1]
+    sides = _describe_side(*inputs), _describe_side(*labels)
+    columns: list[SharedColumn] = []
+    if not (by_position or _label_each_other(*sides)):
+        columns += _compare_coordinates(ours, theirs)
+        columns += _compare_columns(ours, theirs)
+        columns += _compare_with_files(sides[0], theirs) if not sides[1].is_list else []
+        swapped = _compare_with_files(sides[1], ours) if not sides[0].is_list else []
+        columns += [replace(each, inputs=each.labels, labels=each.inputs) for each in swapped]
+    pairs = Join(*sides, by_position, skips_unmatched).pair(columns)
+    return _with_rows(ours, pairs.inputs), _with_rows(theirs, pairs.labels).with_notes(pairs.notes)
 
 
-def _count_common(parts: Sequence[Sequence[str]]) -> int:
-    """Return the number of words with which all lists begin."""
-    return len(list(takewhile(lambda words: len(set(words)) == 1, zip(*parts, strict=False))))
+def _label_each_other(inputs: JoinSide, labels: JoinSide) -> bool:
+    return inputs.files != labels.files and sorted(inputs.files) == sorted(labels.files)
 
 
-def _with_rows(source: Source, order: Indices) -> Source:
-    """Return a source whose sample i is sample order[i], also in place."""
+def _describe_side(where: str, source: Source) -> JoinSide:
+    places = source.places
+    if source.keys and not (places and places.columns):
+        return JoinSide(where, list(source.keys), [1] * source.samples)
+    if places is None or places.blocks.starts[-1] != source.samples:
+        return JoinSide(where, [where], [source.samples])
+    blocks = places.blocks
+    numbers = range(blocks.rows.length)
+    files = ["/".join(filter(None, (blocks.file(n), blocks.group(n)))) for n in numbers]
+    return JoinSide(where, files, np.diff(blocks.starts).tolist())
+
+
+def _find_rows(source: Source) -> _Rows | None:
+    """Return the coordinate of the samples, or the only column of dates of a table."""
+    dates = [name for name, plan in (source.plan or OPEN).columns.items() if plan.kind == "date"]
+    if len(dates) == 1 and dates[0] not in (source.plan or OPEN).label_columns:
+        return _Rows(dates[0], Times(read_values(source, dates[0]), "standard"), True)
+    return next(filter(None, map(_read_rows, source.metadata.values())), None)
+
+
+def _compare_coordinates(inputs: Source, labels: Source) -> Iterator[SharedColumn]:
+    ours, theirs = _find_rows(inputs), _find_rows(labels)
+    if not (ours and theirs and (ours.name == theirs.name or (ours.is_time and theirs.is_time))):
+        return
+    first, second = ours.times.values, theirs.times.values
+    if (order := find_order(second, first)) is not None:  # equal apart from rounding
+        second = np.empty_like(first)
+        second[order] = first
+    if ours.times.calendar and theirs.times.calendar:
+        first, second = (np.round(seconds * 1e3).astype("M8[ms]") for seconds in (first, second))
+    is_counter = not ours.is_time and any(
+        np.array_equal(first, np.arange(len(first)) + start) for start in (0, 1)
+    )
+    is_weak = is_counter and np.array_equal(first, second)
+    yield SharedColumn(repr(ours.name), first, second, identifies=not is_weak, is_weak=is_weak)
+
+
+def _list_columns(source: Source) -> list[str]:
+    """Return the names of the columns and arrays with one value per sample, except the labels."""
+    places = source.places
+    if places is None:
+        return []
+    plan = source.plan or OPEN
+    scalars = [n for n, field in source.fields.items() if not field.shape and field.role != "label"]
+    names = places.columns or (*places.ids, *places.coordinates, *scalars)
+    rows = _find_rows(source)
+    skipped = {KEY, rows and rows.name, *plan.label_columns}
+    return [name for name in dict.fromkeys(names) if name not in skipped]
+
+
+def _read_column(source: Source, name: str) -> NDArray[Any] | None:
+    with suppress(KeyError, DataError, UnicodeError):
+        if source.places and source.places.column:
+            values = np.asarray(source.places.column(name))
+            return values if values.shape == (source.samples,) else None
+    return None
+
+
+def _identifies(source: Source, name: str) -> bool:
+    plan = source.plan or OPEN
+    is_named = is_particle_id(name) or is_run_name(name)
+    return is_named or "id" in (plan.array(name).kind, plan.column(name).kind)
+
+
+def _compare_columns(inputs: Source, labels: Source) -> Iterator[SharedColumn]:
+    ours = {name.casefold(): name for name in _list_columns(inputs)}
+    theirs = {name.casefold(): name for name in _list_columns(labels)}
+    skipped = {*labels.labels, *(labels.plan or OPEN).label_columns}
+    skipped |= set(PLACE_NAMES) - (ours.keys() & theirs.keys())  # every reader has these
+    for key, name in (theirs | ours).items():  # a reader need not list the arrays that it skips
+        first = None if name in skipped else _read_column(inputs, name)
+        second = None if first is None else _read_column(labels, theirs.get(key, name))
+        if first is not None and second is not None:
+            identifies = _identifies(inputs, name) or _identifies(labels, name)
+            yield SharedColumn(repr(name), first, second, identifies)
+
+
+def _compare_with_files(files: JoinSide, table: Source) -> list[SharedColumn]:
+    """Return the column of a table, or the array, that names the files of the other side."""
+    names = np.array(files.files, object)
+    candidates = []
+    for name in _list_columns(table) if files.is_list else ():
+        if (values := _read_column(table, name)) is not None and name:
+            column = SharedColumn(repr(name), names, values, identifies=True)
+            # Numbers match those in the names by chance, if they count the rows.
+            is_id = _identifies(table, name) or is_id_name(name)
+            is_text = not all(str(value).strip().isdigit() for value in values[:9])
+            if column.codes.shared and (is_id or is_text or _has_numbers_as_names(files)):
+                candidates += [column] if column.codes.mostly_match or is_text else []
+    return sorted(candidates, key=lambda column: -column.codes.shared)[:1]
+
+
+def _has_numbers_as_names(files: JoinSide) -> bool:
+    return all(name.rpartition("/")[2].partition(".")[0].isdigit() for name in files.files)
+
+
+def _with_rows(source: Source, rows: Indices | None) -> Source:
+    """Return a source whose sample i is sample rows[i], also in place."""
+    if rows is None:
+        return source
     assert source.places is not None
-    places = replace(source.places, blocks=source.places.blocks.reordered(order), moving=())
+    places = replace(source.places, blocks=source.places.blocks.reordered(rows), moving=())
     if (column := places.column) is not None:
-        places = replace(places, column=lambda name: column(name)[order])
+        places = replace(places, column=lambda name: column(name)[rows])
     if read_times := places.times:
         places = replace(
-            places, times=lambda name: (read_times(name)[0][order], read_times(name)[1])
+            places, times=lambda name: (read_times(name)[0][rows], read_times(name)[1])
         )
     metadata: dict[str, FieldMetadata] = {}
     for name, known in source.metadata.items():
         metadata[name] = known.copy()
         if "blocks" in known:
-            metadata[name]["blocks"] = known["blocks"].reordered(order)
+            metadata[name]["blocks"] = known["blocks"].reordered(rows)
+    ascending = np.sort(rows)
+    selected = subset(source, ascending) if len(rows) < source.samples else source
+    if not np.array_equal(rows, ascending):
+        size = sum(field.sample_bytes for field in source.fields.values())
+        is_small = size <= SMALL_SAMPLE and not source.sizes
+        selected = reordered(selected, ascending.searchsorted(rows), caches=is_small)
     return replace(
-        reordered(source, order, caches=False),
+        selected,
         metadata=metadata,
         places=places,
-        values=lambda name: read_values(source, name)[order],
-        sizes={name: sizes[order] for name, sizes in source.sizes.items()},
+        numbers=None,
+        keys=[source.keys[row] for row in rows] if source.keys else (),
+        values=lambda name: read_values(source, name)[rows],
+        sizes={name: sizes[rows] for name, sizes in source.sizes.items()},
     )

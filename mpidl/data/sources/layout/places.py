@@ -18,7 +18,7 @@ TRAJECTORY = "trajectory"
 PLACE_NAMES = ("file", "group", "row", TRAJECTORY)  # usable like columns, as in --group
 _ID = re.compile(r"(?i)(.*[_.])?(u?u?ids?|keys?|names?)")
 _RUN = re.compile(
-    r"(?i)i?(run|sim|simulation|member|traj|trajectory|realization|experiment|episode)"
+    r"(?i)i?(run|case|sim|simulation|member|traj|trajectory|realization|experiment|episode)"
     r"[ _]?(id|no|number|index)?"
 )
 
@@ -77,6 +77,7 @@ class SourcePlaces:
         has_rows: False if each sample is a whole file or group.
         column: Returns a column as it is written, with one value for each row of the files. It
             raises `KeyError` for an unknown name.
+        columns: The names of all columns, if the files are tables.
         ids: The columns that identify samples.
         calendar: The CF calendar, if the time coordinate holds dates.
         has_table: Whether a table lists the samples of HDF5 files.
@@ -103,6 +104,7 @@ class SourcePlaces:
     coordinates: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     moving: tuple[MovingCoordinate, ...] = ()
     field_blocks: Mapping[str, SampleBlocks] = field(default_factory=dict)
+    columns: tuple[str, ...] = ()
 
     def codes(self, name: str, numbers: Indices) -> Indices:
         """Return an integer for the file, group, row or trajectory of some source numbers."""
@@ -127,7 +129,7 @@ class SourcePlaces:
 
 
 def is_run_name(name: str) -> bool:
-    """Return whether a column has a name such as "run" or "sim_id". Only messages depend on it."""
+    """Return whether a column has a name such as "run" or "sim_id"."""
     return _RUN.fullmatch(name) is not None
 
 

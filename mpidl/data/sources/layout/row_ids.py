@@ -1,7 +1,6 @@
-"""Warns if arrays are paired by position although the ids next to them differ.
+"""Rejects samples whose arrays are paired by position, although the ids next to them differ.
 
-A parallel particle code writes its particles in another order in each dump. Only warnings depend on
-this module, so it may guess from names.
+A parallel particle code writes its particles in another order in each dump.
 """
 
 from __future__ import annotations
@@ -22,11 +21,10 @@ from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.hdf5_attributes import DAMAGED
 from mpidl.data.sources.questions import suggest_opener
-from mpidl.data.sources.source import Source, name_files
+from mpidl.data.sources.source import Source
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.hdf5 import open_file, trusted_dataset
 from mpidl.errors import DataError
-from mpidl.log import WarningText
 
 MAX_PROBES = 8  # samples at which HDF5 files are compared
 MAX_MEMBERS = 1000  # names that are examined in a group
@@ -51,58 +49,27 @@ class _Ids(NamedTuple):
     values: NDArray[Any]
 
 
-def _describe_difference(ours: _Ids, theirs: _Ids) -> list[WarningText]:
-    first, second = ours.values, theirs.values
-    is_numeric = {first.dtype.kind, second.dtype.kind} <= {*"iuf"}
-    if not is_numeric:
-        first, second = first.astype(str), second.astype(str)
-    count = min(len(first), len(second))
-    different = np.count_nonzero(first[:count] != second[:count])
-    if not different or not (is_numeric or np.isin(first, second).any()):
-        return []  # strings such as "image_1" and "mask_1" name the same sample
-    text = (
-        f"rows are paired by position, but {different:,} of {count:,} ids differ between "
-        f"{ours.where} and {theirs.where}\n  what to do: {_REMEDY}"
-    )
-    return [WarningText(text)]
+def is_particle_id(name: str) -> bool:
+    """Return whether an array has a name such as "id", "ParticleIDs" or "tag"."""
+    return _ID.fullmatch(name) is not None
 
 
-def compare_id_columns(source: Source, partner: Source) -> list[WarningText]:
-    """Return a warning if two paired sources have an id column with different values."""
-    ours, theirs = partner.places, source.places
-    if not (ours and ours.column and theirs and theirs.column) or source.samples != partner.samples:
-        return []
-    plan = source.plan or OPEN
-    grids = [known["joined"].first for known in source.metadata.values() if "joined" in known]
-    for name in dict.fromkeys([*theirs.ids, *theirs.coordinates, *source.fields, *plan.columns]):
-        is_id = _ID.fullmatch(name) or "id" in (plan.array(name).kind, plan.column(name).kind)
-        if not is_id or any(name in grid.names for grid in grids):
-            continue  # `compare_rows` reports the coordinate of a dimension
-        with suppress(KeyError, DataError, UnicodeError):
-            if warnings := _describe_difference(
-                _Ids(f"{name!r} in {name_files(ours.blocks.paths)}", ours.column(name)),
-                _Ids(name_files(theirs.blocks.paths), theirs.column(name)),
-            ):
-                return warnings
-    return []
-
-
-def compare_id_arrays(source: Source, has_windows: bool) -> list[WarningText]:
-    """Return a warning if the HDF5 arrays that form one sample have different ids next to them."""
-    if not source.samples or any(note.endswith(_REMEDY) for note in source.notes):
-        return []
+def require_same_ids(source: Source, has_windows: bool) -> None:
+    """Raise DataError if the HDF5 arrays that form one sample have different ids next to them."""
     read = lru_cache(4)(_read_ids)
-    for first, second, shape in dict.fromkeys(_list_pairs(source, has_windows)):
-        if (first.file, first.path.parent) == (second.file, second.path.parent):
+    pairs = dict.fromkeys(_list_pairs(source, has_windows)) if source.samples else {}
+    for first, second, shape in pairs:
+        is_same_group = (first.file, first.path.parent) == (second.file, second.path.parent)
+        ours = None if is_same_group else read(first, shape)
+        if ours is None or (theirs := read(second, shape)) is None:
             continue
-        ours = read(first, shape)
-        if (
-            ours
-            and (theirs := read(second, shape))
-            and (text := _describe_difference(ours, theirs))
-        ):
-            return text
-    return []
+        count = min(len(ours.values), len(theirs.values))
+        if different := np.count_nonzero(ours.values[:count] != theirs.values[:count]):
+            what = (
+                f"rows would be paired by position, but {different:,} of {count:,} ids differ "
+                f"between {ours.where} and {theirs.where}"
+            )
+            raise DataError(what, remedy=_REMEDY)
 
 
 def _list_pairs(

@@ -78,6 +78,7 @@ class TextRows:
         stop: Byte offset of the end of the last row.
         size: `TextBytes.size` when the file was opened.
         last_line: The offset and text of the last nonempty line, which may be in the footer.
+        keeps_empty: Whether a row of empty cells is a row of missing values. A blank line never is.
     """
 
     text: TextBytes
@@ -88,6 +89,7 @@ class TextRows:
     stop: int = 0
     size: int | None = None
     last_line: tuple[int, str] = (0, "")
+    keeps_empty: bool = False
 
     def read(self, start: int, stop: int) -> Iterator[WholeRows]:
         """Yield the rows between two byte offsets in blocks.
@@ -173,7 +175,7 @@ class TextRows:
         dialect, width = self.dialect, self.dialect.width
         for line, cells in self._rows(data, start):
             cells = list(map(str.strip, cells))
-            if not any(cells) or tuple(cells) in self.header.above:
+            if not (any(cells) or self.keeps_empty) or tuple(cells) in self.header.above:
                 continue
             if len(cells) > width and not any(cells[width:]):
                 cells = cells[:width]
@@ -261,7 +263,7 @@ class TextRows:
         return tuple(
             place
             for place, row in zip(places, cells, strict=True)
-            if not any(row) or row in self.header.above
+            if not (any(row) or self.keeps_empty) or row in self.header.above
         )
 
 

@@ -96,14 +96,44 @@ def test_arrays_take_their_labels_from_a_table(shell):
 
 
 @pytest.mark.parametrize("key", ["id", "patient"])
-def test_rows_in_another_order_are_rejected(shell, key):
+def test_rows_in_another_order_are_joined_even_by_a_dropped_key(shell, key):
     write("x.csv", FEATURES.assign(**{key: IDS}))
-    write("y.csv", {key: IDS[::-1], "t": Y})
-    command = f"shard x.csv --label-files y.csv --label t --read {key}=word --out data"
-    message = shell(command, fails=True)
-    assert f"sort both tables by '{key}'" in message
-    shell(command.replace("=word", "=id") + " " + re.search(r"add (--\S+)", message)[1])
+    write("y.csv", {key: IDS[::-1], "t": Y[::-1]})
+    shell(f"shard x.csv --label-files y.csv --read {key}=drop --out data")
     assert_paired()
+
+
+def test_a_key_may_have_several_columns(shell):
+    keys = {"site": IDS // 10, "depth": IDS % 10 / 3}
+    write("x.parquet", FEATURES.assign(**keys).astype({"depth": "f4"}))
+    write("y.csv", pandas.DataFrame({**keys, "t": Y}).sample(frac=1, random_state=0).round(6))
+    shell("shard x.parquet --label-files y.csv --read site=drop --read depth=drop --out data")
+    assert_paired()
+
+
+def test_keys_that_contradict_each_other_are_rejected(shell):
+    write("x.csv", FEATURES.assign(id=IDS, patient=IDS))
+    write("y.csv", {"id": IDS, "patient": IDS[::-1], "t": Y})
+    assert "'patient'" in shell("shard x.csv --label-files y.csv --out data", fails=True)
+
+
+def test_a_row_of_empty_cells_keeps_its_position(shell):
+    inputs, labels = FEATURES.copy(), pandas.DataFrame({"t": Y})
+    inputs.iloc[[20, 30]] = labels.iloc[[5, 20]] = np.nan
+    write("x.csv", inputs)
+    write("y.csv", labels)
+    write("joined.csv", inputs.join(labels))
+    shell("shard x.csv --label-files y.csv --label t --missing mean --out data")
+    shell("shard joined.csv --label t --missing mean --out joined")
+    np.testing.assert_equal(read_all("data"), read_all("joined"))
+
+
+def test_a_copy_with_a_gap_is_no_label(shell):
+    inputs = FEATURES.assign(a=np.where(IDS == 103, np.nan, X[:, 0]))
+    write("x.csv", inputs)
+    write("y.csv", {"a": inputs.a, "t": Y})
+    shell("shard x.csv --label-files y.csv --missing mean --out data")
+    np.testing.assert_allclose(read_all("data")["label"], Y, rtol=1e-6)
 
 
 def test_other_lengths_are_rejected(shell):
