@@ -31,7 +31,8 @@ from mpidl.messages import MessageText, Option
 
 def check_roles(roles: Roles, where: str) -> None:
     """Reject a name in both roles, except in a time series, where its past is the feature."""
-    if roles.plan.series is None and (both := set(roles.labels) & set(roles.features)):
+    is_one_file = roles.plan.series is None and not roles.label_files
+    if is_one_file and (both := set(roles.labels) & set(roles.features)):
         raise DataError(
             f"{sorted(both)[0]!r} is both a feature and a label",
             file=where,

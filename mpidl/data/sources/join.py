@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -20,6 +21,7 @@ from mpidl.data.sources.keys import (
     encode_keys,
     spell_keys,
 )
+from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.errors import DataError
 
 SKIP_UNMATCHED = "--skip-unmatched"
@@ -36,6 +38,7 @@ class SharedColumn:
         title: Its name in messages, such as "'id'".
         identifies: Whether its name or type shows that it is a key, as for an id or a time.
         is_weak: Whether any other key takes precedence, as over the row numbers of pandas.
+        may_be_reset: Whether it is such an index, which a program may have numbered anew.
     """
 
     title: str
@@ -43,6 +46,7 @@ class SharedColumn:
     labels: NDArray[Any]
     identifies: bool = False
     is_weak: bool = False
+    may_be_reset: bool = False
 
     @cached_property
     def codes(self) -> KeyCodes:
@@ -120,6 +124,7 @@ class Join:
         is_aligned = all(key.codes.is_aligned for key in keys)
         unique = sorted((key for key in keys if key.codes.is_unique), key=lambda k: -k.codes.shared)
         if unique and (unique[0].identifies or not is_aligned):
+            self._reject_reset_index(unique[0])
             return self._join(unique[:1], keys)
         if is_aligned:
             return self._pair_files()._replace(keys=keys)
@@ -129,6 +134,16 @@ class Join:
             repeated = (np.repeat(codes, side.rows) for codes, side in sides)
             keys = [*keys, SharedColumn(FILE_NAMES, *repeated)]
         return self._join(keys, keys)
+
+    def _reject_reset_index(self, key: SharedColumn) -> None:
+        if key.may_be_reset and key.codes.is_permutation and not key.codes.is_aligned:
+            rows = np.arange(len(key.inputs))
+            if any(np.array_equal(codes, rows) for codes in key.codes):
+                raise self._error(
+                    f"only one of the files is sorted by {key.title}, which may be a key, or row "
+                    "numbers that were assigned after a shuffle",
+                    f"to join by it, add --read {key.title}=id; {_IN_ORDER}",
+                )
 
     @staticmethod
     def _choose_keys(columns: Sequence[SharedColumn]) -> list[SharedColumn]:
@@ -242,6 +257,11 @@ class Join:
             self._require_equal_lengths()
             return RowPairs(notes=[f"the files are paired as given: {self._describe_order()}"])
         pairs = self._join([files], [])
+        if pairs.labels is not None and not (_is_sorted(inputs.files) and _is_sorted(labels.files)):
+            raise self._error(
+                f"the given order pairs {self._describe_order()}, but the names do not",
+                f"to pair them by their names, give both lists as patterns; {_IN_ORDER}",
+            )
         ours = np.arange(len(inputs.files)) if pairs.inputs is None else pairs.inputs
         theirs = ours if pairs.labels is None else pairs.labels
         self._require_equal_rows(ours, theirs)
@@ -288,6 +308,12 @@ class Join:
 
     def _error(self, what: str, remedy: str) -> DataError:
         return DataError(what, file=self.labels.where, remedy=remedy)
+
+
+def _is_sorted(paths: Sequence[str]) -> bool:
+    """Return whether mpidl or a shell, whose locale may ignore punctuation, gives this order."""
+    collated = [re.sub(r"[\W_]", "", path).casefold() for path in paths]
+    return any(keys == sorted(keys) for keys in ([*paths], [*map(natural_key, paths)], collated))
 
 
 def _show(columns: Sequence[NDArray[Any]], rows: Indices) -> str:

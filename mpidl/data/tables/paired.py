@@ -130,13 +130,15 @@ class PairedTable(StoredTable):
             theirs = self._labels.columns[name]
             if not (is_array(ours.type) or is_array(theirs.type)):
                 plan = roles.plan.column(partner)
+                is_index = (is_row_index(partner) or partner == "index") and plan.kind != "id"
                 is_named = is_id(partner, ColumnPlan()) or is_run_name(partner)
                 columns[name] = SharedColumn(
                     repr(partner),
                     _to_keys(ours),
                     _to_keys(theirs),
                     identifies=is_named or plan.kind == "id" or arrow.types.is_temporal(ours.type),
-                    is_weak=is_row_index(partner) or plan.kind == "drop",
+                    is_weak=is_index or plan.kind == "drop",
+                    may_be_reset=is_index,
                 )
         return columns
 

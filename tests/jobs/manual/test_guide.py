@@ -4,10 +4,12 @@ import json
 import re
 
 import h5py
+import numpy as np
 import pytest
 
 from mpidl.errors import LOST
 from tests.jobs.manual.pages import checks, find_block, shows
+from tests.support.data.opened import read_all
 from tests.support.manual.first_run import final
 
 INSTALL = "docs/guide/install.md"
@@ -189,3 +191,12 @@ def test_security(terminal, keys, seal, other, sign, messages):
     terminal.run(other, status=1)
     terminal.run(sign)
     terminal.run(messages)
+
+
+@pytest.mark.slow
+@checks(DATA, sweep="permutation(12)", shard="--label-files results.csv", shown="inputs by 'file'")
+def test_simulations_with_a_table_of_results(terminal, sweep, shard, shown):
+    terminal.python(sweep)
+    terminal.assert_shown(shown, terminal.run(shard))
+    stored = read_all(terminal.folder / "data" / "sweep")
+    np.testing.assert_allclose(stored["label"], stored["shape"].mean(axis=(1, 2)).ravel(), 1e-5)

@@ -136,7 +136,8 @@ def _compare_coordinates(inputs: Source, labels: Source) -> Iterator[SharedColum
         np.array_equal(first, np.arange(len(first)) + start) for start in (0, 1)
     )
     is_weak = is_counter and np.array_equal(first, second)
-    yield SharedColumn(repr(ours.name), first, second, identifies=not is_weak, is_weak=is_weak)
+    is_index = ours.name == "index" and not _identifies(inputs, ours.name)
+    yield SharedColumn(repr(ours.name), first, second, not is_weak, is_weak, is_index)
 
 
 def _list_columns(source: Source) -> list[str]:

@@ -76,14 +76,14 @@ def test_variables_may_be_cut_into_different_periods_or_be_static(tmp_path):
     np.testing.assert_equal(open_source(paths, **options).read(0, 12), expected)
 
 
-@pytest.mark.ci("other1-'lat'", "other2-11")
+@pytest.mark.ci("other1-'lat'", "other2-no label")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "what"),
     [
         ({"pr": PR, "start": 1}, "'time'"),
         ({"pr": PR, "lat": (4, 2, 1, 0)}, "'lat'"),
-        ({"pr": PR[1:]}, "11"),
+        ({"pr": PR[1:]}, "no label"),
     ],
 )
 def test_variables_of_other_times_or_grids_are_rejected(tmp_path, other, what):

@@ -120,17 +120,18 @@ def test_labels_are_paired_by_time(name, capfd):
     save("q2.nc", q=array[:5])
     command(f"{name} t.nc q1.nc q2.nc --feature t --label q --out data")
     np.testing.assert_array_equal(read("data")["q"], read("data")["t"])
-    assert any("'time'" in warning for warning in list_warnings(capfd))
+    assert "inputs by 'time'" in capfd.readouterr().err
 
 
-def test_lagging_labels_and_a_chosen_order_stay(capfd):
+def test_lagging_labels_need_confirmation(capfd):
     array = weather()
     save("t.nc", t=array[:-1])
     save("q.nc", q=flipped(array[1:], "lat"))
-    command("index t.nc --label-files q.nc --feature t --label q --isel q:lat=::-1 --out data")
+    line = "index t.nc --label-files q.nc --feature t --label q --isel q:lat=::-1 --out data"
+    command(line, 1)
+    assert "forecast" in capfd.readouterr().err
+    command(f"{line} --by-position")
     np.testing.assert_array_equal(read("data")["q"], array[1:])
-    (warning,) = list_warnings(capfd)
-    assert "2020-01-02T18:00" in warning and "2020-01-02T12:00" in warning
 
 
 def test_a_label_without_names_cannot_follow(capfd):
@@ -161,13 +162,15 @@ def test_files_without_coordinates_are_paired_by_name(name, capfd):
         write_plain(f"y_{number:03}.h5", "y", number, min(number, 3))
     options = "--feature x --label y --overwrite --out data"
     command(f"{name} 'x_*.h5' --label-files 'y_*.h5' {options}")
-    printed = capfd.readouterr().err
-    assert "x_11.h5 with y_011.h5" in printed and "warning" not in printed
+    np.testing.assert_array_equal(read("data")["x"], read("data")["y"])
     command(f"{name} x_1.h5 x_10.h5 x_11.h5 x_2.h5 --label-files 'y_*.h5' {options}")
     np.testing.assert_array_equal(read("data")["x"], read("data")["y"])
-    assert len(list_warnings(capfd)) == 1
-    command(f"{name} x_1.h5 x_10.h5 y_001.h5 y_011.h5 {options}")
-    assert "y_011.h5" in list_warnings(capfd)[0]
+    assert not list_warnings(capfd)
+    command(f"{name} x_1.h5 x_10.h5 y_001.h5 y_011.h5 {options}", 1)
+    assert "y_011.h5" in capfd.readouterr().err
+    command(f"{name} 'x_*.h5' --label-files 'y_?1?.h5' {options} --skip-unmatched")
+    np.testing.assert_array_equal(read("data")["y"][:, 0], [10] * 3 + [11] * 3)
+    np.testing.assert_array_equal(read("data")["x"], read("data")["y"])
 
 
 @both
@@ -285,8 +288,11 @@ def test_names_may_have_their_numbers_in_another_order(run, seed):
         write_plain(y := f"y_{seed}{s}_{run}{r}.h5", "y", value)
         inputs += f" {x}"
         labels += f" --label-files {y}"
-    for given in [labels, "--label-files 'y_*.h5'"] if run else [labels]:
-        command(f"index {inputs} {given} --feature x --label y --overwrite --out data")
+    line = f"index {inputs} --feature x --label y --overwrite --out data"
+    if not run:
+        command(f"{line} {labels}", 1)
+    for given in [labels, "--label-files 'y_*.h5'"] if run else [f"{labels} --by-position"]:
+        command(f"{line} {given}")
         np.testing.assert_array_equal(read("data")["x"], read("data")["y"])
 
 
@@ -295,9 +301,14 @@ def test_ids_are_not_paired_with_a_row_counter(name, capfd):
     values = np.arange(8.0).reshape(4, 2)
     save("x.nc", x=xarray.DataArray(values, {name: [2, 0, 3, 1]}, [name, "k"]))
     save("y.nc", y=xarray.DataArray(values, {"index": range(4)}, ["index", "k"]))
-    command("index x.nc --label-files y.nc --feature x --label y --out data")
+    line = "index x.nc --label-files y.nc --feature x --label y --overwrite --out data"
+    if name == "index":
+        command(line, 1)
+        assert "--read 'index'=id" in capfd.readouterr().err
+        command(f"{line} --read 'index'=id")
+        np.testing.assert_array_equal(read("data")["y"], values[[2, 0, 3, 1]])
+    command(f"{line} --by-position")
     np.testing.assert_array_equal(read("data")["y"], values)
-    assert "'index'" in list_warnings(capfd)[0]
 
 
 def test_unsorted_seconds_are_paired_by_time():

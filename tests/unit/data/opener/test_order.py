@@ -81,9 +81,14 @@ def test_ids_that_differ(shell, rng, options, is_shuffled):
             with h5py.File(f"{name}.h5", "a") as file:
                 file[f"data/{step}/ParticleIDs"] = ids
                 file[f"data/{step}/position/x"] = ids + 0.5
-    assert shell(f"shard {options} --out data").count("ids differ") == is_shuffled
-    if is_shuffled:
-        assert "ids differ" not in shell(f"shard {options} --by-position --out intended")
+    has_rows = "--label-files" in options and "*" not in options
+    message = shell(f"shard {options} --out data", fails=is_shuffled and not has_rows)
+    if has_rows:
+        stored = [values.ravel() for values in read_all("data").values()]
+        np.testing.assert_array_equal(*(values for values in stored if values[0] % 1))
+    elif is_shuffled:
+        assert "ids differ" in message
+        shell(f"shard {options} --by-position --out intended")
 
 
 def test_files_that_share_a_variable(shell, rng):

@@ -106,7 +106,8 @@ def test_rows_in_another_order_are_joined_even_by_a_dropped_key(shell, key):
 def test_a_key_may_have_several_columns(shell):
     keys = {"site": IDS // 10, "depth": IDS % 10 / 3}
     write("x.parquet", FEATURES.assign(**keys).astype({"depth": "f4"}))
-    write("y.csv", pandas.DataFrame({**keys, "t": Y}).sample(frac=1, random_state=0).round(6))
+    labels = pandas.DataFrame({**keys, "t": Y}).round({"depth": 6})
+    write("y.csv", labels.sample(frac=1, random_state=0))
     shell("shard x.parquet --label-files y.csv --read site=drop --read depth=drop --out data")
     assert_paired()
 
