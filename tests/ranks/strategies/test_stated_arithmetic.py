@@ -3,6 +3,7 @@
 import copy
 import pickle
 import re
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -100,10 +101,9 @@ def test_the_same_model_includes_its_scaling(part, logged, context, tmp_path):
 
     model = build(nn.Affine(value("layer")))
     scaling = mpidl.Normalization(model, {"x": (value("input"), 1)}, {"y": (0, value("target"))})
-    mpidl.save_model(
-        context.bcast_object(str(tmp_path / "m.h5"), str), model, scaling, comm=context
-    )
-    assert [part in text and "rank 2" in text for text in logged()] == [True] * (part != "nothing")
+    path = context.bcast_object(str(tmp_path / "m.h5"), str)
+    with nullcontext() if part == "nothing" else raises(ConfigError, match=f"rank 2.*{part}"):
+        mpidl.save_model(path, model, scaling, comm=context)
     fleet.init()
     sgd = optim.SGD(model.parameters, model.ops)
     fleet.distributed_optimizer(sgd, model, normalization=scaling).close()
