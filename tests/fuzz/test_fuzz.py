@@ -42,7 +42,6 @@ INSIDE = {
     "mpidl.modeling.evaluate": "typed JSON in the checksummed state of a checkpoint",
     "mpidl.doctor.probe": "what a child process of our own has written",
     "mpidl.inference.loading": "base64 around the attributes of a module, which have a target",
-    "mpidl.inference.results.output": "the version in metadata, which `store` has compared",
     "mpidl.inference.results.store": "metadata in an HDF5 file, compared with what is expected",
     "mpidl.inference.results.begun": "the same metadata, whose damage `store` then reports",
     "mpidl.launch.supervisor.request": "a note of the same job's supervisor, with types",

@@ -89,13 +89,14 @@ TARGETS = [
         "modeling/fields/test_staggered.py",
     ),
     _group(
-        "inference/any_model inference/copies inference/trained_spec inference/export/grid "
+        "inference/any_model inference/copies migrations/recovery/inputs inference/export/grid "
         "modeling/lock modeling/handbuilt/disclosure nn/dtypes nn/printing api/rendering "
         "models/weights/state_dicts files/weight_index backend/subnormals",
         "inference/test_copies.py inference/test_export_grid.py inference/test_untrained.py "
         "modeling/test_disclosure.py nn/test_printing.py api/test_rendering.py "
         "models/weights optim/test_subnormals.py files/test_weight_index.py nn/test_dtypes.py "
-        "inference/test_trained_threads.py inference/test_trained_spec.py modeling/test_lock.py",
+        "inference/test_trained_threads.py migrations/test_recovered_inputs.py "
+        "modeling/test_lock.py",
     ),
     _group(
         "launch/copies launch/paddle launch/remedies",

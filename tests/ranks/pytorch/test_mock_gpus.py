@@ -41,7 +41,7 @@ def test_custom_dataset(train):
 @pytest.mark.ci
 def test_gpus_use_one_micro_batch_by_default(train):
     with fresh_gpus("devices=8,seed=7"):
-        default = train("default", **GPU)[0]
+        default = train("default", train={"micro_batches": None}, **GPU)[0]
         explicit = train("explicit", train={"micro_batches": 1}, **GPU)[0]
     assert ckpt.read_checkpoint(default).meta.config["train"]["micro_batches"] == 1
     assert_same(default, explicit, 0)
