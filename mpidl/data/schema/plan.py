@@ -41,7 +41,7 @@ class ColumnPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         role: Use in training; None if undecided.
         unit: Physical unit, as named by the file.
         form: Cell format: "1,234.5" or "1.234,5" for numbers, or a `strptime` format for dates;
-            None if plain or undecided.
+            "any case" or "exact case" for categories; None if plain or undecided.
         missing: Additional cell values that count as missing.
         words: Class names in index order, or the categories of a one-hot feature.
         why: Human-readable reason for `kind`.

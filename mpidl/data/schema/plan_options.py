@@ -10,6 +10,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from mpidl.data.schema.categories import ANY_CASE, EXACT_CASE
 from mpidl.data.schema.plan import (
     OPEN,
     ArrayPlan,
@@ -125,6 +126,7 @@ SYNONYMS = {"category": "word", "categorical": "word"}
 SERIES = ("series", "time")  # keywords for the series identifier and the time column
 # Keywords for cell formats: the decimal mark, and whether 1/2/2024 starts with day or month
 FORMS = {"point": "1,234.5", "comma": "1.234,5", "day": "%d/%m/%Y", "month": "%m/%d/%Y"}
+FORMS |= {"anycase": ANY_CASE, "exactcase": EXACT_CASE}  # whether case tells categories apart
 SCALED = "1"  # the unit of a column in which k, K, M and B are multipliers instead of units
 SERIAL = "days since 1899-12-30"  # the format of the day numbers of Excel
 _CODES = "%Y or %y, %m or %b, %d, %j, %a, %H or %I, %M, %S, %f, %p, %z"  # of --time-format

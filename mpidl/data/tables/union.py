@@ -15,6 +15,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 
 from mpidl.data.schema.column_units import describe_other_units
+from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import LABEL_NAMES, SHOWN_FILES, Roles, name_files
 from mpidl.data.tables.arrays import to_arrow
@@ -80,7 +81,7 @@ class UnitedTable(HeldTable):
         notes += _check_whole_samples(dict(zip(self.paths, tables, strict=True)), roles)
         for name in self.names:
             lacking = [p for p, table in zip(self.paths, tables, strict=True) if name not in table]
-            if lacking and roles.plan.column(name).kind != "drop":
+            if lacking and _is_read(name, roles):
                 notes.append(self._note_absent(name, lacking, roles))
             kinds = {table[name].type for table in tables if name in table}
             if len(kinds) > 1 and any(map(is_array, kinds)):
@@ -156,6 +157,20 @@ def _check_whole_samples(tables: Mapping[Path, Collection[str]], roles: Roles) -
         return [] if roles.unlabeled and not apart else [WarningText(f"{path} {what}; {remedy}")]
     column = min(features[main] if apart else labels[labeled])
     raise DataError(what, file=path, column=column, remedy=remedy)
+
+
+def _is_read(name: str, roles: Roles) -> bool:
+    """Return whether a column may be needed. With named features and labels, few others are."""
+    plan = roles.plan.column(name)
+    if plan.kind == "drop" or not (roles.features and roles.labels):
+        return plan.kind != "drop"
+    series = roles.plan.series or SeriesPlan()
+    named = (*roles.features, *roles.labels, *series.by, *series.order, roles.split_by)
+    return (
+        name in roles.plan.columns
+        or bool(match_names([name], dict.fromkeys(named, ""), {}))
+        or name in named
+    )
 
 
 def _may_be_feature(name: str, roles: Roles) -> bool:

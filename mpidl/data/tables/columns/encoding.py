@@ -12,6 +12,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
+from mpidl.data.schema.categories import match_spelling
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.schema.plan_options import write_option
@@ -54,7 +55,7 @@ class Encoder(NamedTuple):
             place: Returns the location of a row, for the error about a cell that does not fit.
         """
         if self.plan.kind in ("word", "class") and self.plan.words:
-            return _places(column, self.plan.words, self.gaps)
+            return _places(column, self.plan, self.gaps)
         if self.plan.kind == "date":
             return dates_to_seconds(column, self.plan.form)
         if self.plan.kind in ("class", "id"):
@@ -86,7 +87,7 @@ class Encoder(NamedTuple):
     def _real(self, column: Any, place: Place) -> NDArray[Any]:
         """Return the cells as floats, with NaN for missing values."""
         if self.plan.words:  # True and False
-            places = _places(column, self.plan.words, self.gaps)
+            places = _places(column, self.plan, self.gaps)
             return np.where(places < 0, np.nan, places)
         if is_text(column.type):
             strings = compute.fill_null(plain_texts(column), one(""))
@@ -130,16 +131,15 @@ def _widest(column: Any, numbers: NDArray[Any]) -> NDArray[Any]:
     return to_numpy(column.cast(arrow.int64())) if is_large else numbers.astype(np.float64)
 
 
-def _places(column: Any, words: Sequence[str], gaps: Sequence[str]) -> NDArray[Any]:
-    """Return each cell's index in `words`, or `GAP` or `UNKNOWN`."""
+def _places(column: Any, plan: ColumnPlan, gaps: Sequence[str]) -> NDArray[Any]:
+    """Return each cell's index in `plan.words`, or `GAP` or `UNKNOWN`."""
+    words = plan.words
     coded = column if arrow.types.is_dictionary(column.type) else column.dictionary_encode()
     known = {word: place for place, word in enumerate(words)}
     cells = coded.dictionary.to_pylist()
     if not all(cell in known for cell in cells):  # else the slower normalization changes nothing
         strings = spell(coded.dictionary)
-        cells = strings.to_pylist()
-        if words == ("False", "True"):  # matched case-insensitively
-            cells = [cell.capitalize() for cell in cells]
+        cells = list(map(match_spelling(words, plan.form), strings.to_pylist()))
         known = dict.fromkeys(compress(cells, is_gap(strings, gaps)), GAP) | known
     codes = [*(known.get(cell, UNKNOWN) for cell in cells), GAP]
     indices = to_numpy(coded.indices)

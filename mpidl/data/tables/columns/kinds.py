@@ -10,12 +10,20 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpidl.data.schema.categories import (
+    ANY_CASE,
+    EXACT_CASE,
+    find_case_twins,
+    match_spelling,
+    merge_spellings,
+)
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan, Kind
 from mpidl.data.schema.plan_options import SCALED, SERIAL, write_option
 from mpidl.data.sources.questions import join_messages, suggest_option
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.dates import STAMPS, fits, form_of
+from mpidl.data.tables.columns.names import unit_in
 from mpidl.data.tables.columns.profile import (
     COMMA,
     COUNTED,
@@ -50,6 +58,7 @@ _BOOLEANS = {"true", "false"}
 _MONEY = re.compile(r"[A-Z]{0,3}[$€£¥₹₩₽₪₫₺฿₴%]|[A-Z]{3}|")
 _CODE = re.compile(r"[A-Z]+\W?\d")  # E11.9, A/5
 _LETTERED = re.compile(r"\d+([A-Za-z]|st|nd|rd|th)?")  # codes such as 1A, 3M or 2nd
+_FILE_NAME = re.compile(r"\d+([_-]\S*)?\.[A-Za-z]{2}\w*|\d+_[A-Za-z]\S*")  # 17.jpg, 1_frontal
 _NO_DATA = (
     "skip lines that hold no data with --skip-rows N (and --header-row N for the line with the "
     "names), --skip-footer N or --comment PREFIX"
@@ -254,7 +263,11 @@ def _numbers(column: Column) -> ColumnPlan:
 
 def plan_numbers(column: Column) -> ColumnPlan | None:
     """Return the format and unit of a column of numbers, or None if they are codes like 1A, 2B."""
-    profile, units = column.profile, _units(column)
+    profile = column.profile
+    first = profile.first.get("written", ("", ""))[1]
+    if column.specified.kind is None and _FILE_NAME.fullmatch(first):
+        return None
+    units = _units(column)
     if len(units) > 1:
         are_codes = all(map(_LETTERED.fullmatch, profile.strings))
         are_phrases = len(units) > FEW or any(len(unit) > 7 or " " in unit for unit in units)
@@ -314,7 +327,8 @@ def _units(column: Column) -> list[str]:
     """Return the distinct units of a numeric column. With multipliers (5K) it is `SCALED`.
 
     Raises:
-        DataError: Percentages are mixed with fractions, or degrees may need a minus sign.
+        DataError: Percentages are mixed with fractions, degrees may need a minus sign, a letter may
+            be a unit or a multiplier, or a number ends in a fraction such as ½.
     """
     profile, specified = column.profile, column.specified
     written = sorted(unit for unit in profile.units if unit)
@@ -325,7 +339,15 @@ def _units(column: Column) -> list[str]:
         specified.why and specified.form and specified.unit not in units
     )
     may_scale = all(are_letters) and all(len(unit) == 2 for unit in written)
-    is_unit = specified.kind == "number" and len(units) == 1
+    is_unit = len(units) == 1 and (specified.kind == "number" or units[0] == unit_in(column.name))
+    if not specified.why and any(unit[0].isnumeric() for unit in units):
+        remedy = _either("write it with decimal digits", _add(column.otherwise(is_suggested=True)))
+        raise column.cell_error("written", "which is not a valid number", remedy)
+    has_one_letter = may_scale and len(profile.units) == len(units) == 1 and not profile.plain
+    if has_one_letter and not (is_scaled or is_unit):
+        unit = column.suggest("number") + " if it is a unit"
+        remedy = _add(unit, f"{column.say('scaled')} if it is a multiplier")
+        raise column.cell_error("written", f"and {units[0]} may be a unit or a multiplier", remedy)
     if any(are_letters) and (is_scaled or (may_scale and not is_unit)):
         bare = {unit[2:] if unit[0] == TIMES else unit for unit in written}
         return sorted(bare - {""}) or [SCALED]
@@ -449,13 +471,14 @@ def _words(column: Column) -> ColumnPlan:
     """Return the plan of a string column: one-hot encoded, an id, or ignored."""
     profile, specified = column.profile, column.specified
     spelled = _gaps_as_categories(column)
-    words = tuple(sorted({*profile.strings, *spelled}))
+    words = tuple(sorted({*merge_spellings(profile.strings, _case_rule(column)), *spelled}))
     wanted = specified.kind is not None or column.named
     if specified.words:
-        return column.plan("word", "its categories are known", words=specified.words)
+        why = "its categories are known"
+        return column.plan("word", why, words=specified.words, form=_case_rule(column))
     if wanted and len(words) <= MAX_ONE_HOT:
         _refuse_word_or_gap(column, words)
-        return column.plan("word", "as requested", words=words)
+        return _plan_categories(column, "word", "as requested", words)
     if wanted:
         raise column.error(
             f"the column {column.name!r} is not a number and holds more than {MAX_ONE_HOT} "
@@ -474,7 +497,27 @@ def _words(column: Column) -> ColumnPlan:
         what = f"missing values ({text!r})" if text else "missing" if specified.missing else "empty"
         return column.plan("drop", f"most of its cells are {what}")
     _refuse_word_or_gap(column, words)
-    return column.plan("word", f"it has {len(words)} different words", words=words)
+    return _plan_categories(column, "word", f"it has {len(words)} different words", words)
+
+
+def _case_rule(column: Column) -> str | None:
+    form = column.specified.form
+    return form if form in (ANY_CASE, EXACT_CASE) else None
+
+
+def _plan_categories(column: Column, kind: Kind, why: str, words: Collection[str]) -> ColumnPlan:
+    """Return a plan with these categories, unless only letter case tells two new ones apart."""
+    form = _case_rule(column)
+    if not (form or column.specified.words) and (twins := find_case_twins(words)):
+        raise column.error(
+            f"the column {column.name!r} has {twins[0]!r} and {twins[1]!r}, which may be one "
+            "category or two",
+            _add(
+                column.suggest("exactcase") + " if letter case tells them apart",
+                f"{column.say('anycase')} if it does not",
+            ),
+        )
+    return column.plan(kind, why, words=tuple(sorted(words)), form=form)
 
 
 def class_spellings(profile: Profile) -> set[str]:
@@ -557,13 +600,16 @@ def _label(column: Column) -> ColumnPlan:
 def _classes(column: Column) -> ColumnPlan:
     """Return the plan of a label column of class names. Strings like "NA" count as classes."""
     profile = column.profile
-    words = {*profile.strings, *(text for text in profile.gaps if text)}
+    words = merge_spellings(profile.strings, _case_rule(column))
+    if known := column.specified.words:
+        words = set(map(match_spelling(known, _case_rule(column)), profile.strings))
+    words |= {text for text in profile.gaps if text}
     if len(words) > MAX_CLASSES:
         raise column.error(
             f"the label column {column.name!r} has more than {MAX_CLASSES:,} different words",
             MessageText("name another column with ", Option("--label")),
         )
-    return column.plan("class", f"{len(words)} different words", words=tuple(sorted(words)))
+    return _plan_categories(column, "class", f"{len(words)} different words", words)
 
 
 def _numbered_classes(column: Column) -> ColumnPlan:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec import structs
 
+from mpidl.data.schema.categories import match_spelling
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.plan import ColumnPlan, Role
 from mpidl.data.schema.plan_options import SCALED, write_option
@@ -319,7 +320,8 @@ class Planner(NamedTuple):
         """Return a note that explains a non-obvious decision about a column, or ""."""
         profile, known = self.profiles[name], self.choice.of(name)
         if name in self.choice.learned:
-            new = sorted(set(profile.strings) - set(plan.words))
+            cells = map(match_spelling(plan.words, plan.form), profile.strings)
+            new = sorted(set(cells) - set(plan.words))
             if plan.kind != "word" or not new:
                 return ""
             return WarningText(
@@ -404,8 +406,7 @@ def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) 
 def _other_reading(plan: ColumnPlan, profile: Profile) -> str:
     """Return the end of a note on numbers with letters, which names their other reading."""
     if plan.unit == SCALED:
-        unit = "; if it is a unit, add --read NAME=number" if len(profile.units - {""}) == 1 else ""
-        return f", and the letter is a multiplier{unit}"
+        return ", and the letter is a multiplier"
     if not (plan.unit or "").isalpha() or len(profile.strings) > MAX_ONE_HOT:
         return ""
     return ", and the unit is dropped; if they are categories, add --read NAME=word"

@@ -180,7 +180,6 @@ def test_an_ambiguous_file_names_the_cell_and_the_options(read, name):
 
 # Cells that an earlier release accepted -> the first feature, and the other reading with its option
 NOTED = {
-    "kelvin": (column(["77K", "300K"]), [77e3, 300e3], "--read x=number", [77, 300]),
     "a letter": (column(["1A", "2A"]), [1, 2], "--read x=word", [1, 0]),
     "watts": (column(["12.5 W", "13.5 W"]), [12.5, 13.5], "--read x=word", [1, 0]),
     "some units": (column(["5 km", "12"]), [5, 12], "--read x=word", [0, 1]),

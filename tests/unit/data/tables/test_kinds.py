@@ -306,13 +306,13 @@ def test_days_of_excel_in_a_column_of_another_name_are_noted(tmp_path: Path) -> 
 
 
 def test_slips_in_names_and_words(tmp_path: Path) -> None:
-    """Names of columns may differ in case; words that do are noted."""
+    """Names of columns may differ in case, and so may words."""
     rows = "".join(f"{soil},{n}.5\n" for n in range(9) for soil in ("clay", "sand", "Clay "))
     (tmp_path / "a.csv").write_text("Soil,PRICE\n" + rows)
     source = open_source([tmp_path / "a.csv"], "price")
     assert source.label == "label" and source.plan is not None
     assert source.plan.columns["PRICE"].role == "label"
-    assert any("'Clay' and 'clay'" in note for note in source.notes)
+    assert source.plan.columns["Soil"].words == ("clay", "sand")
 
 
 @pytest.mark.parametrize("unit", [1, 1000])
