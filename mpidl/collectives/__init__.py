@@ -24,6 +24,7 @@ from mpidl.collectives.api import (
     scatter,
     send,
 )
+from mpidl.collectives.batch import all_gather_batch as all_gather_batch
 from mpidl.collectives.group import Group, get_group
 from mpidl.collectives.rows import all_gather_rows as all_gather_rows
 from mpidl.collectives.schedule import Exchange

@@ -19,6 +19,9 @@ from mpidl.patches.lookup import MissingName, torch_at_least
 from mpidl.patches.lookup import find_name as _find
 
 _MODULE = torch.nn.Module()
+_ZEROS = {
+    dtype: torch.zeros((), dtype=dtype, device="cpu") for dtype in (torch.float16, torch.uint8)
+}
 
 
 def _reader(example: Any, name: str, purpose: str) -> Any:
@@ -139,6 +142,31 @@ is_plain_backward = _find("torch.autograd._is_checkpoint_valid", "tell `backward
 def saved_argument(node: Any, name: str) -> Any:
     """Return the argument `name` that an autograd node has saved, or None if it has none."""
     return getattr(node, f"_saved_{name}", None)
+
+
+def saved_tensors(node: Any) -> list[Any]:
+    """Return the tensors that an autograd node has saved."""
+    values = [getattr(node, name) for name in dir(node) if name.startswith(("_saved_", "saved_t"))]
+    return [value for value in tree_leaves(values) if isinstance(value, torch.Tensor)]
+
+
+def has_saved_hooks(node: Any) -> bool:
+    """Return whether reading a node's saved tensors would run hooks, as far as PyTorch shows it."""
+    raw = tree_leaves([getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")])
+    return any(getattr(saved, "unpack_hook", None) is not None for saved in raw)
+
+
+def output_shape(node: Any, number: int) -> tuple[int, ...]:
+    """Return the shape of an output of a node's forward operation; () if it is not known."""
+    outputs = getattr(node, "_input_metadata", ())
+    is_dense = number < len(outputs) and not getattr(outputs[number], "is_nested_tensor", False)
+    return tuple(outputs[number].shape) if is_dense else ()
+
+
+def is_python_number(saved: torch.Tensor) -> bool:
+    """Return whether a saved tensor stands for a Python number, which never promotes a dtype."""
+    narrow = torch.float16 if saved.is_floating_point() else torch.uint8
+    return saved.dtype != narrow and torch.result_type(saved, _ZEROS[narrow]) == narrow
 
 
 def hook_saved_argument(node: Any, name: str, pack: Any, unpack: Any) -> None:

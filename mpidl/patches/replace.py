@@ -80,6 +80,7 @@ PARAMETER_DATA = AttributePatch(
     "torch.nn.Parameter.data", "detect changes of parameters through `.data`"
 )
 BATCH_NORM = AttributePatch("torch.batch_norm", "synchronize batch norm")
+BACKWARD = AttributePatch("torch.autograd.backward", "weight the terms of a loss")
 VERIFY_BATCH_SIZE = AttributePatch(
     "torch.nn.functional._verify_batch_size", "allow one sample per rank"
 )

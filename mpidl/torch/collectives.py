@@ -150,6 +150,7 @@ def allreduce(
     Raises:
         HorovodInternalError: On all ranks, if their arguments differ or are invalid.
     """
+    batch_weights.calls.add("allreduce")
     factors = prescale_factor, postscale_factor
     return _allreduce([tensor], average, name, compression, op, *factors, process_set)[0]
 

@@ -22,6 +22,7 @@ from mpidl.torch.gradients.backward import BackwardExchange
 from mpidl.torch.gradients.replica import replicate
 from mpidl.torch.gradients.tracking import is_lazy
 from mpidl.torch.horovod.errors import with_horovod_errors
+from mpidl.torch.losses.scales import LossDeclaration
 from mpidl.torch.ranks import ProcessSet, group_of, init
 from mpidl.torch.values import broadcast_together
 
@@ -134,6 +135,7 @@ def use_all_ranks(
     optimizer: Any,
     loader: Any,
     *,
+    loss: LossDeclaration | None = None,
     quiet: bool = True,
     synchronized: bool = True,
     **options: Any,
@@ -141,15 +143,19 @@ def use_all_ranks(
     """Make a single-process training loop run on all ranks, with the same result. Collective.
 
     Gradients are averaged when `backward` returns, so clipping, `GradScaler`, accumulation and
-    further optimizers need no change. The loss must be a mean over the samples. Batch norms use
-    the statistics of the global batch, and ranks that were seeded equally get different random
-    numbers. A loop with several modules calls this function once for each.
+    further optimizers need no change. The loss must consist of means and sums over the samples,
+    which may be weighted or masked, and of penalties. Batch norms use the statistics of the global
+    batch, and ranks that were seeded equally get different random numbers. A loop with several
+    modules calls this function once for each.
 
     Args:
         module: Starts with rank 0's parameters and buffers on all ranks. No layer is replaced.
         optimizer: Any PyTorch optimizer. Its parameters outside `module` are trained too.
         loader: A `torch.utils.data.DataLoader` that yields global batches, or the result of an
             earlier call.
+        loss: Needed only if an error asks for it. "sum": the factors of the loss's sums are
+            constants. "mean": they divide by a count of the rank's samples. "per_rank": average
+            the losses of the ranks, whatever they are. It applies to all losses of this loader.
         quiet: Only rank 0 writes to stdout from now on; all ranks still write to stderr.
         synchronized: If False, batch norm uses each rank's own samples, as in DDP. This is needed
             if the ranks may run different batch norm layers, as with stochastic depth.
@@ -160,7 +166,9 @@ def use_all_ranks(
         seeds each sample, and has `state_dict` and `load_state_dict`.
 
     Raises:
-        ConfigError: An iterable dataset has no `state_dict`, or an option is unknown.
+        ConfigError: An iterable dataset has no `state_dict`, the ranks have split the dataset
+            differently, or an option is unknown. `backward` raises it on all ranks for a loss that
+            couples samples, or that has a sum with a factor of unknown meaning.
 
     Example:
         >>> import torch
@@ -177,11 +185,14 @@ def use_all_ranks(
         4
     """
     shared = share_batches(loader)
+    if loss is not None:
+        shared.loss_review.declare(loss)
+    shared.loss_review.activate()
     if "compression" in options:
         options["compression"] = settings_of(options["compression"])
     settings = DistributedStrategy("allreduce", options).settings()
     exchange = replicate(module, optimizer, settings, synchronized=synchronized)
-    shared.epoch_callbacks.append(exchange.broadcast_new)
+    shared.epoch_callbacks += [exchange.broadcast_new, shared.loss_review.activate]
     separate_generators()
     if quiet and dist.rank():
         sys.stdout = open(os.devnull, "w")  # for the rest of the program

@@ -191,6 +191,7 @@ def shutdown() -> None:
     """Free the communicators. Collective. MPI itself is finalized when the process exits."""
     if dist.is_initialized():
         batch_weights.forget_ended_epochs()
+        batch_weights.weights_all_loaders = False
         dist.shutdown()
 
 
@@ -208,6 +209,7 @@ def rank() -> int:
 @with_horovod_errors
 def size() -> int:
     """Return the number of ranks."""
+    batch_weights.calls.add("size")
     return dist.size()
 
 

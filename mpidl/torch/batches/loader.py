@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import Subset
+from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from mpidl import distributed as dist
 from mpidl.data.custom.hashes import SampleHash
@@ -28,7 +28,7 @@ from mpidl.torch.batches.resumable import (
 )
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import WeightedEpoch, batch_weights, local_range
-from mpidl.torch.gradients.guard import batch_problem
+from mpidl.torch.losses.review import LossReview
 from mpidl.usercode import generators
 
 ENDLESS = 10**9  # samples of an epoch, whose indices would take 40 GB on each rank
@@ -133,14 +133,14 @@ class SharedLoader(ResumableLoader):
 
     Attributes:
         epoch_callbacks: Collective functions that `use_all_ranks` runs before each epoch.
+        loss_review: Weights the losses of the batches, under `use_all_ranks`.
     """
 
     epoch_callbacks: list[Callable[[], None]]
+    loss_review: LossReview
     _splits_stream = False
-    _batches_to_inspect = 8
     _epoch_by_seed: dict[int, int]  # the first epoch with each base seed, in the order of last use
     _repeated_epoch: int | None = None
-    _has_ignored_seed = False
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's part of each batch, and set the loss weight to match. Collective."""
@@ -173,13 +173,6 @@ class SharedLoader(ResumableLoader):
         self._epoch_by_seed = dict(list(known.items())[-KNOWN_SEEDS:])
         # A seed that was set for validation must not freeze the augmentation of the next epoch.
         self._repeated_epoch = earlier if is_first_draw or not self.epoch_callbacks else None
-        if self._repeated_epoch != earlier and not self._has_ignored_seed and dist.rank() == 0:
-            self._has_ignored_seed = True
-            logger.warning(
-                "PyTorch's generator has the same state as before an earlier epoch, but the loader "
-                "of use_all_ranks gives its samples new seeds. To repeat their random numbers, "
-                "call torch.manual_seed directly before the epoch"
-            )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the batches that were yielded, with the seeds."""
@@ -207,21 +200,10 @@ class SharedLoader(ResumableLoader):
                 else:
                     sizes = split.sizes = split.sizes or self.batch_sampler.sizes
                     samples = sizes[(epoch.batches - 1) % len(sizes)] if sizes else 0
-                batch_weights.start_batch(split, samples)
-                self._warn_if_masked(batch, split)
+                batch_weights.start_batch(split, samples, batch)
                 yield batch
         finally:
             batch_weights.end_epoch(split)
-
-    def _warn_if_masked(self, batch: Any, epoch: WeightedEpoch) -> None:
-        """Warn once, on rank 0, if an early batch has targets equal to `ignore_index` (-100)."""
-        if not (self._batches_to_inspect and epoch.is_weighted):
-            return
-        if dist.rank() == 0 and dist.size() > 1:
-            self._batches_to_inspect -= 1
-            if problem := batch_problem(batch):
-                self._batches_to_inspect = 0
-                logger.warning(problem)
 
 
 def share_batches(loader: Any) -> Any:
@@ -235,7 +217,8 @@ def share_batches(loader: Any) -> Any:
         returned as it is.
 
     Raises:
-        ConfigError: The loader has no batch size, or an iterable dataset has no `state_dict`.
+        ConfigError: The loader has no batch size, an iterable dataset has no `state_dict`, or the
+            dataset is a `Subset` that differs between the ranks.
     """
     ranks.init()
     if isinstance(loader, SharedLoader):
@@ -247,12 +230,13 @@ def share_batches(loader: Any) -> Any:
             remedy="let each rank read a different part of the data: "
             "[mpidl.torch.rank() :: mpidl.torch.size()]",
         )
-    _warn_if_subsets_differ(loader.dataset)
+    _require_same_subset(loader.dataset)
     batch_weights.forget_ended_epochs()
     shared = copy_loader(loader, SharedLoader, "share_batches")
     select = partial(_part_of, rank=dist.rank(), size=dist.size())
     shared.__dict__.update(_select=select, _seeds_by_rank=False, epoch_callbacks=[])
     shared._epoch_by_seed = {}
+    shared.loss_review = LossReview()
     if not shared.is_stream:
         shared.__dict__.update(batch_sampler=RankBatches(loader.batch_sampler))
     if dist.rank():
@@ -272,14 +256,24 @@ def _require_same_stream(first: SampleHash | None) -> None:
         )
 
 
-def _warn_if_subsets_differ(dataset: Any) -> None:
-    """Warn if the ranks have drawn different random splits of a dataset. Collective."""
-    checksum = 0
-    while isinstance(dataset, Subset):
-        checksum = zlib.crc32(np.asarray(dataset.indices).tobytes(), checksum)
-        dataset = dataset.dataset
-    if len(set(dist.all_gather_object(checksum))) > 1 and dist.rank() == 0:
-        logger.warning(
-            "the loader's dataset is a different Subset on each rank, so training and validation "
-            "samples may overlap; pass generator=torch.Generator().manual_seed(0) to random_split"
+def _require_same_subset(dataset: Any) -> None:
+    """Raise if the ranks have drawn different random splits of a dataset. Collective."""
+    if len(set(dist.all_gather_object(_hash_subsets(dataset)))) > 1:
+        raise ConfigError(
+            "the loader's dataset must be the same on all ranks, but each has another Subset, so "
+            "that one rank would train on the validation samples of another",
+            where="share_batches",
+            remedy="seed the split: random_split(..., generator=torch.Generator().manual_seed(0))",
+            agreed=True,
         )
+
+
+def _hash_subsets(dataset: object, checksum: int = 0) -> int:
+    """Return a checksum of the indices of each `Subset` in a dataset, or in its wrappers."""
+    if isinstance(dataset, Subset):
+        checksum = zlib.crc32(np.asarray(dataset.indices).tobytes(), checksum)
+    parts = dataset.datasets if isinstance(dataset, ConcatDataset) else ()
+    for part in parts or getattr(dataset, "__dict__", {}).values():
+        if isinstance(part, Subset | ConcatDataset) or (parts and isinstance(part, Dataset)):
+            checksum = _hash_subsets(part, checksum)
+    return checksum

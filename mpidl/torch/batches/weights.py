@@ -9,15 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from mpidl.collectives.batch import RankWeight
 from mpidl.nn.torch.norm_calls import NormCallLog
 
 _AMBIGUOUS = (
-    "a batch is not divisible by the number of ranks, and this backward pass does not follow "
-    "exactly one batch inside a for loop over the loader (batches were cached, prefetched, "
-    "combined, or taken with next(iter(loader)))"
-)
-_NOT_WEIGHTED = (
-    "a batch is not divisible by the number of ranks, and only use_all_ranks weights its parts"
+    "a batch is not divisible by the number of ranks, and this update does not follow exactly one "
+    "batch inside a for loop over the loader (batches were cached, prefetched, combined, or taken "
+    "with next(iter(loader)))"
 )
 
 
@@ -56,18 +54,32 @@ class WeightedEpoch:
         """Return whether any batch of the epoch is split unevenly."""
         return any(size % self.ranks for size in self.sizes)
 
+    @property
+    def has_padding(self) -> bool:
+        """Return whether a rank gets a duplicate in some batch, which has too few samples."""
+        return any(size < self.ranks for size in self.sizes)
+
 
 class BatchWeights:
     """Tracks the current batch of each `SharedLoader`, to compute this rank's loss weight.
 
     Attributes:
         norm_calls: The calls of the batch norm layers that are synchronized over all ranks.
+        batch: This rank's part of the current batch, or None outside a loop.
+        calls: Has "size" and "allreduce" once the program has called these functions, with which
+            it may have adapted its loss to the ranks.
+        is_counted: Whether the latest loss was weighted by its own counts, whatever its batch.
+        weights_all_loaders: Whether a `DistributedOptimizer` applies `weight`.
     """
 
     def __init__(self) -> None:
         self.norm_calls = NormCallLog("pass synchronized=False to use_all_ranks")
+        self.batch: object = None
+        self.calls: set[str] = set()
+        self.is_counted = False
+        self.weights_all_loaders = False
         self._epochs: list[WeightedEpoch] = []  # running; the last one yielded the current batch
-        self._ended_uneven = False
+        self._ended: WeightedEpoch | None = None  # the last one, if its batches may be used later
         self._collective = ""
 
     @property
@@ -81,13 +93,21 @@ class BatchWeights:
         if not self._epochs:
             return 1.0
         epoch = self._epochs[-1]
-        if not (epoch.is_weighted and epoch.is_uneven):
+        if not (epoch.is_uneven and (epoch.is_weighted or self.weights_all_loaders)):
             return 1.0
-        local = len(local_range(epoch.samples, epoch.rank, epoch.ranks))
-        return local * epoch.ranks / epoch.samples
+        return self.local_samples * epoch.ranks / epoch.samples
 
-    def start_batch(self, epoch: WeightedEpoch, samples: int) -> None:
-        """Record that `epoch` has yielded a new global batch with `samples` samples."""
+    @property
+    def local_samples(self) -> int:
+        """Return this rank's part of the current batch, without padding; 0 outside a loop."""
+        if not self._epochs:
+            return 0
+        epoch = self._epochs[-1]
+        return len(local_range(epoch.samples, epoch.rank, epoch.ranks))
+
+    def start_batch(self, epoch: WeightedEpoch, samples: int, batch: object = None) -> None:
+        """Record that `epoch` has yielded its part `batch` of a global batch of `samples`."""
+        self.batch = batch
         epoch.samples = samples
         epoch.drawn += 1
         self.norm_calls.begin_batch(len(local_range(samples, epoch.rank, epoch.ranks)))
@@ -98,11 +118,12 @@ class BatchWeights:
         """Stop tracking an epoch whose iterator has finished or was closed."""
         self._epochs = [other for other in self._epochs if other is not epoch]
         self.norm_calls.begin_batch(0)
-        self._ended_uneven = epoch.has_uneven_batch
+        self.batch = None
+        self._ended = epoch if epoch.drawn else None
 
     def forget_ended_epochs(self) -> None:
         """Forget whether the last finished epoch had an unevenly split batch."""
-        self._ended_uneven = False
+        self._ended = None
 
     def record_collective(self, name: str) -> None:
         """Record that gradients flowed through a collective, which ignores the loss weights."""
@@ -119,8 +140,11 @@ class BatchWeights:
         Returns:
             The reason why the result differs from single-process training, or "" if it does not.
         """
-        problem = self._mean_problem(is_applied) if is_mean else self._sum_problem()
+        problem = self._sum_problem() if not is_mean else ""
+        if is_mean and is_applied:
+            problem = self._mean_problem()
         self._collective = ""
+        self.is_counted = False
         for epoch in self._epochs:
             epoch.drawn = 0
         return problem
@@ -130,22 +154,27 @@ class BatchWeights:
             return "a batch has fewer samples than there are ranks, so some samples count twice"
         return ""
 
-    def _mean_problem(self, is_applied: bool) -> str:
+    def _mean_problem(self) -> str:
+        # A loss with its own counts is exact for any weight, except that of a padding sample.
+        def is_at_risk(epoch: WeightedEpoch) -> bool:
+            return epoch.has_padding if self.is_counted else epoch.has_uneven_batch
+
         if not self._epochs:
-            return _AMBIGUOUS if self._ended_uneven else ""
+            return _AMBIGUOUS if self._ended is not None and is_at_risk(self._ended) else ""
         current = self._epochs[-1]
-        if current.is_uneven and not (current.is_weighted and is_applied):
-            return _NOT_WEIGHTED
         for epoch in self._epochs:
             differs = epoch.samples != current.samples and (epoch.is_uneven or current.is_uneven)
-            if (epoch.drawn and differs) or (epoch.drawn > 1 and epoch.has_uneven_batch):
+            if epoch.drawn and differs and (is_at_risk(epoch) or is_at_risk(current)):
+                return _AMBIGUOUS
+            if epoch.drawn > 1 and is_at_risk(epoch):
                 return _AMBIGUOUS
         if self._collective:
             return (
                 "a batch is not divisible by the number of ranks, and gradients flow through "
-                f"{self._collective}"
+                f"{self._collective}, which unlike mpidl.collectives.all_gather_batch ignores that"
             )
         return ""
 
 
 batch_weights = BatchWeights()
+RankWeight.read = lambda: batch_weights.weight

@@ -99,6 +99,7 @@ class GradientExchange(ABC):
         self.began = False
         self._spans_world = self.context.size == dist.size()
         self._is_weighted = average and self._spans_world and not self.averages_locally
+        batch_weights.weights_all_loaders |= self._is_weighted
         self._buffer: GradientBuffer | None = None
         is_plain = not self.averages_locally and settings.chosen.sums_gradients(settings.options)
         is_masked = getattr(settings.options, "masked", False)
@@ -283,9 +284,11 @@ class GradientExchange(ABC):
         if self._spans_world:
             stops.record(sums.stop)
         if problem := batch_weights.consume(is_mean=self.average, is_applied=self._is_weighted):
-            self.warn(
-                f"{problem}; the gradient differs from the one of a single process. Choose a "
-                "batch size that the number of ranks divides, and drop_last=True"
+            raise ConfigError(
+                f"cannot compute the gradient of the global batch: {problem}",
+                where="mpidl.torch",
+                remedy="choose a batch size that the number of ranks divides, and drop_last=True",
+                agreed=True,
             )
 
     def _reduce_until_valid(

@@ -1,11 +1,8 @@
-"""Checks that replicas are identical, and detects losses that depend on the number of ranks."""
+"""Checks that replicas are identical on all ranks."""
 
 from __future__ import annotations
 
-import sys
-import threading
 from collections.abc import Callable, Container, Mapping
-from types import FrameType
 from typing import Any
 
 import torch
@@ -13,54 +10,8 @@ import torch
 from mpidl.collectives import Group
 from mpidl.distributed.arrays import TensorBuffer
 from mpidl.errors import NumericsError
-from mpidl.nn.torch.step.graph import IGNORED, has_only_sums, has_summed_term, has_weighted_mean
 from mpidl.sync.consistency import compare_later, require_identical
 from mpidl.torch.gradients.tracking import is_lazy
-
-_SUMMED = (
-    "the loss is a sum over the samples, but gradients are averaged over the ranks, so they are "
-    "too small by the number of ranks; use a mean, or, if the number of ranks divides every "
-    "batch, multiply the loss by mpidl.torch.size()"
-)
-_NORMALIZED_LOCALLY = (
-    "a loss with class weights or ignore_index is normalized over each rank's targets, not over "
-    "the global batch; if the number of ranks divides every batch, it is exact to use "
-    'reduction="sum" and divide by mpidl.torch.allreduce(weights.sum().float()), where weights '
-    "has each target's class weight or 1, and 0 for an ignored target"
-)
-
-
-def loss_problem() -> str:
-    """Return a warning if the loss being backpropagated depends on the rank count, else ""."""
-    roots = [tensor.grad_fn for tensor in _backward_roots() if tensor.grad_fn is not None]
-    if any(has_only_sums(root) or has_summed_term(root) for root in roots):
-        return _SUMMED
-    return _NORMALIZED_LOCALLY if has_weighted_mean(roots) else ""
-
-
-def batch_problem(batch: Any) -> str:
-    """Return a warning if a batch contains -100, the default `ignore_index`; else return ""."""
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    if isinstance(batch, list | tuple):
-        return next(filter(None, map(batch_problem, batch)), "")
-    if not torch.is_tensor(batch) or batch.dtype != torch.int64 or batch.layout != torch.strided:
-        return ""
-    if batch.numel() and batch.min() == IGNORED:
-        return f"a batch has targets of {IGNORED}: {_NORMALIZED_LOCALLY}"
-    return ""
-
-
-def _backward_roots() -> list[Any]:
-    """Return the tensors that the main thread passed to its running `torch.autograd.backward`."""
-    # Autograd does not expose them, and runs the hooks of GPU tensors in other threads.
-    frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)
-    while frame is not None:
-        if frame.f_code is getattr(torch.autograd.backward, "__code__", None):
-            return [root for root in frame.f_locals.get("tensors", ()) if torch.is_tensor(root)]
-        frame = frame.f_back
-    return []
-
 
 _MAX_NAMES = 5
 _CAUSE = (

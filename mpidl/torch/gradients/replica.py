@@ -21,12 +21,10 @@ from mpidl.log import logger
 from mpidl.nn.torch.batch_norm import batch_norms
 from mpidl.patches.private import tensor_hooks, tensor_version
 from mpidl.patches.untraced import untraced
-from mpidl.sync.consistency import is_check_due
 from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.backward import BackwardExchange
-from mpidl.torch.gradients.guard import loss_problem
 from mpidl.torch.gradients.tracking import optimized_tensors, owner_of
 
 _replicas: dict[int, ReplicaExchange] = {}  # by the `id` of the module, which the value keeps alive
@@ -85,14 +83,9 @@ class ReplicaExchange(BackwardExchange):
         self.broadcast_new()
 
     def finish(self, *, everything: bool = False) -> None:
-        """Average the new gradients. Collective.
-
-        In some steps, also warn if the loss depends on the number of ranks.
-        """
+        """Average the new gradients. Collective."""
         if not everything:
             self._stepped = set()
-            if is_check_due(self._exchanges + 1) and (problem := loss_problem()):
-                self.warn(problem)
         super().finish(everything=everything)
 
     def _is_unaveraged(self, key: int) -> bool:

@@ -1,0 +1,265 @@
+"""Wraps `torch.autograd.backward`, to scale the terms of a loss before they are differentiated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import cache, partial, wraps
+from typing import Any, get_args
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.autograd.graph import Node
+
+from mpidl import distributed as dist
+from mpidl.collectives.norm_order import hash_place
+from mpidl.comm import objects
+from mpidl.distributed.groups import world
+from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
+from mpidl.errors import ConfigError
+from mpidl.nn.torch.binding.gradients import walk_graph
+from mpidl.patches import private
+from mpidl.patches.replace import BACKWARD
+from mpidl.patches.untraced import untraced
+from mpidl.sync.consistency import is_check_due
+from mpidl.torch.batches.weights import batch_weights
+from mpidl.torch.gradients.tracking import owner_of
+from mpidl.torch.losses.probe import TermProbe, is_coupled, probe_term
+from mpidl.torch.losses.scales import (
+    LossDeclaration,
+    RankTerm,
+    Scale,
+    TermScaler,
+    coupling_error,
+    match_terms,
+)
+from mpidl.torch.losses.summary import LossSummary, TermReader
+from mpidl.torch.losses.terms import LossTerm, find_terms
+
+_CALL = "backward"
+_REMEDY = "each backward pass must reach the same modules on all ranks"
+
+
+class LossReview:
+    """Makes the losses of one loader's batches add up to those of the global batches.
+
+    Attributes:
+        current: The review of the latest loader of `use_all_ranks`.
+        value_scale: The factor of this rank's latest loss in the weighted average that gives the
+            loss of the global batch; None if its terms need different factors.
+    """
+
+    current: LossReview | None = None
+
+    def __init__(self) -> None:
+        self.value_scale: float | None = 1.0
+        self._scaler = TermScaler()
+        self._passes = 0
+        # Both have the signatures of a loss and of its term. A penalty also has a fixed shape.
+        self._local_terms: set[tuple[int, str]] = set()
+        self._penalties: set[tuple[int, str, tuple[int, ...]]] = set()
+        # The latest loss that was equal on all ranks, its digest, and its scales
+        self._repeated: tuple[LossSummary, int, dict[int, Scale]] | None = None
+
+    def declare(self, declaration: LossDeclaration) -> None:
+        """Set the meaning of the terms that their graph leaves open."""
+        if declaration not in get_args(LossDeclaration):
+            raise ConfigError(
+                f'loss must be "mean", "sum" or "per_rank", but is {declaration!r}',
+                where="use_all_ranks",
+                remedy="omit it, unless an error asks for it",
+                agreed=True,
+            )
+        self._scaler.declaration = declaration
+        self._repeated = None
+
+    def activate(self) -> None:
+        """Review the backward passes from now on."""
+        LossReview.current = self
+        if dist.size() > 1:
+            _wrap_backward()
+
+    def prepare(self, losses: list[Tensor], hooks: ExitStack) -> None:
+        """Scale the terms of the losses until `hooks` is closed. Collective."""
+        if self._scaler.declaration == "per_rank":
+            return
+        samples = batch_weights.local_samples
+        terms = [term for loss in losses for term in find_terms(loss.grad_fn, samples)]
+        reader = TermReader(terms, samples, dist.size(), batch_weights.calls)
+        summary = LossSummary(samples, batch_weights.weight, tuple(map(reader.summarize, terms)))
+        self._passes += 1
+        if self._penalties and is_check_due(self._passes):  # the first batch may have misled
+            self._penalties.clear()
+            self._repeated = None
+        scales = self._agree(summary, partial(_probe_terms, terms, samples, losses[0]))
+        batch_weights.is_counted = all(term.reduction != "custom" for term in terms)
+        by_node = {}
+        for position, scale in scales.items():
+            products = terms[position].path.products  # their other side needs the factor too
+            by_node[products[0][0] if products else terms[position].node] = scale
+        for node, scale in by_node.items():
+            hooks.callback(node.register_prehook(partial(_scale_gradient, scale)).remove)
+            if not scale.any():  # a mean of nothing may have the gradient NaN
+                hooks.callback(node.register_hook(_zero_gradients).remove)
+
+    def _agree(
+        self, summary: LossSummary, probe: Callable[[], list[TermProbe]]
+    ) -> dict[int, Scale]:
+        """Return the factors other than 1 of this rank's terms, by position. Collective."""
+        repeated = self._repeated if self._repeated and self._repeated[0] == summary else None
+        digest = repeated[1] if repeated else hash_place(repr(summary))
+        if negotiator_of(world()).try_barrier(_CALL, digest):
+            if repeated is None:
+                repeated = summary, digest, self._scale([summary] * dist.size(), probe)
+            self._repeated = repeated
+            return repeated[2]
+        self._repeated = None
+        if synchronize_ranks(world(), CallRequest(_CALL, allows_join=True, remedy=_REMEDY)):
+            return {}  # some ranks have called `join`, so there is no global batch
+        return self._scale(objects.allgather(world().group().comm, summary, LossSummary), probe)
+
+    def _scale(
+        self, losses: list[LossSummary], probe: Callable[[], list[TermProbe]]
+    ) -> dict[int, Scale]:
+        structures = [hash(tuple(term.signature for term in loss.terms)) for loss in losses]
+        terms = [
+            RankTerm(rank, position, term)
+            for rank, loss in enumerate(losses)
+            for position, term in enumerate(loss.terms)
+        ]
+
+        def is_penalty(term: RankTerm) -> bool:
+            summary = term.summary
+            return (structures[term.rank], summary.signature, summary.shape) in self._penalties
+
+        others = [term for term in terms if not is_penalty(term)]
+        if any((structures[t.rank], t.summary.signature) not in self._local_terms for t in others):
+            probes = objects.allgather(world().group().comm, probe(), list[TermProbe])
+            self._examine(terms, probes, structures)
+        local = [term for term in terms if losses[term.rank].weight and not is_penalty(term)]
+        scales: list[dict[int, Scale]] = [{} for _ in losses]
+        for group in match_terms(losses, local):
+            by_rank = self._scaler.scale(losses, group)
+            for term in group:
+                scales[term.rank][term.position] = by_rank[term.rank]
+        for loss, by_position in zip(losses, scales, strict=True):
+            _check_products(loss, by_position)
+        has_penalty = any(map(is_penalty, terms))
+        self.value_scale = _scale_value(losses, scales, has_penalty=has_penalty)
+        return {key: s for key, s in scales[dist.rank()].items() if abs(s - 1).max() > 1e-14}
+
+    def _examine(
+        self, terms: list[RankTerm], probes: list[list[TermProbe]], structures: list[int]
+    ) -> None:
+        """Record which terms are penalties, and raise if another one couples samples."""
+        prints = [{probe.fingerprint for probe in of_rank} for of_rank in probes]
+        by_key: dict[tuple[str, int], list[TermProbe]] = {}
+        seen: dict[tuple[int, str], int] = {}
+        local = set()
+        for rank, position, term in terms:
+            probe = probes[rank][position]
+            is_common = all(probe.fingerprint in other for other in prints)
+            if is_common and not probe.fingerprint.has_samples:
+                self._penalties.add((structures[rank], term.signature, term.shape))
+                continue
+            local.add((structures[rank], term.signature))
+            index = seen[rank, term.key] = seen.get((rank, term.key), -1) + 1
+            by_key.setdefault((term.key, index), []).append(probe)
+        if any(map(is_coupled, by_key.values())):
+            raise coupling_error("the loss of one sample depends on other samples")
+        self._local_terms |= local
+
+
+def _probe_terms(terms: list[LossTerm], samples: int, loss: Tensor) -> list[TermProbe]:
+    leaves = private.tree_leaves(batch_weights.batch)
+    tensors = [leaf for leaf in leaves if type(leaf) is Tensor and leaf.layout == torch.strided]
+    addresses = {tensor.untyped_storage().data_ptr() for tensor in tensors}
+    return [probe_term(term, samples, addresses, loss) for term in terms]
+
+
+def _check_products(loss: LossSummary, scales: dict[int, Scale]) -> None:
+    """Raise unless each product with a learned factor can be scaled as a whole."""
+    sides = {side for position in scales for side in loss.terms[position].sides}
+    if any(side ^ 1 in sides for side in sides):
+        raise coupling_error("it multiplies two values of several samples")
+    by_product: dict[int, Scale] = {}
+    for position, scale in scales.items():
+        for side in loss.terms[position].sides[:1]:
+            if not np.allclose(by_product.setdefault(side, scale), scale):
+                raise coupling_error("one learned factor multiplies terms with different counts")
+
+
+def _scale_value(
+    losses: Sequence[LossSummary], scales: list[dict[int, Scale]], *, has_penalty: bool
+) -> float | None:
+    """Return the one factor of this rank's whole loss, or None if some rank has none."""
+    factors = []
+    for by_position in scales:
+        values = [value for scale in by_position.values() for value in scale.tolist()] or [1.0]
+        if max(values) - min(values) > 1e-12:
+            return None
+        factors.append(values[0])
+    total = sum(factor * loss.weight for factor, loss in zip(factors, losses, strict=True))
+    return None if has_penalty and abs(total - len(losses)) > 1e-9 else factors[dist.rank()]
+
+
+def _scale_gradient(
+    scale: Scale, gradients: tuple[Tensor | None, ...]
+) -> tuple[Tensor, ...] | None:
+    (gradient,) = gradients
+    if gradient is None:
+        return None
+    if len(scale) == 1:
+        return (gradient * scale.item(),)
+    factors = gradient.new_tensor(scale).view(gradient.shape)
+    return (torch.where(factors == 0, 0, gradient * factors),)
+
+
+def _zero_gradients(gradients: tuple[Tensor | None, ...], _: object) -> tuple[Tensor | None, ...]:
+    return tuple(None if gradient is None else torch.zeros_like(gradient) for gradient in gradients)
+
+
+def _is_shared(tensor: object) -> bool:
+    """Return whether `use_all_ranks` averages the gradient of a tensor."""
+    return getattr(owner_of(tensor), "world", None) is world()
+
+
+def _reaches_shared(roots: list[Node]) -> bool:
+    for node in walk_graph(roots):
+        if hasattr(node, "variable"):
+            if _is_shared(node.variable):
+                return True
+        elif batch_weights.in_loop and node.name() == "CheckpointFunctionBackward":
+            return True  # a reentrant checkpoint hides its parameters
+    return False
+
+
+def _find_losses(tensors: object, inputs: object) -> list[Tensor]:
+    """Return the roots of a backward pass if they are scalars and all ranks take part; else []."""
+    if private.graph_task_id() != -1 or not dist.is_initialized() or dist.size() == 1:
+        return []
+    roots = list(tensors) if isinstance(tensors, list | tuple) else [tensors]
+    if not all(isinstance(r, Tensor) and r.grad_fn is not None and r.numel() == 1 for r in roots):
+        return []
+    targets = private.tree_leaves(inputs) if isinstance(inputs, Tensor | list | tuple) else None
+    if targets is not None and not any(map(_is_shared, targets)):
+        return []
+    return roots if _reaches_shared([root.grad_fn for root in roots]) else []
+
+
+@cache
+def _wrap_backward() -> None:
+    original = BACKWARD.current()
+
+    @wraps(original)
+    def backward(tensors: Any, *args: Any, **options: Any) -> None:
+        review = LossReview.current
+        losses = _find_losses(tensors, options.get("inputs"))
+        if review is None or not losses:
+            return original(tensors, *args, **options)  # type: ignore[no-any-return]
+        with ExitStack() as hooks:
+            review.prepare(losses, hooks)
+            return original(tensors, *args, **options)  # type: ignore[no-any-return]
+
+    BACKWARD.replace_permanently(untraced(backward))

@@ -1,0 +1,195 @@
+"""Computes the factors that make the ranks' terms add up to the loss of the global batch.
+
+Gradients are averaged over P ranks with the weights w. A rank's term therefore needs the factor
+P * share / w, where the share is 1 for a sum, and for a mean the rank's part of the denominator.
+All ranks compute all factors from the same summaries, so they also fail together.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.errors import ConfigError
+from mpidl.torch.losses.summary import LossSummary, TermSummary
+
+LossDeclaration = Literal["mean", "sum", "per_rank"]
+Scale = NDArray[np.float64]  # of shape (1,), or with one factor for each column
+_GATHER = (
+    "compute the loss from mpidl.collectives.all_gather_batch of the outputs and targets, which is "
+    'exact; or pass loss="per_rank" to use_all_ranks to average the losses of the ranks'
+)
+
+
+def coupling_error(cause: str) -> ConfigError:
+    """Return the error for a loss that is neither a mean nor a sum."""
+    return ConfigError(
+        f"the loss must be a mean or a sum over the samples, since each rank has only a part of "
+        f"the batch, but {cause}",
+        where="use_all_ranks",
+        remedy=_GATHER,
+        agreed=True,
+    )
+
+
+def _factor_error(cause: str) -> ConfigError:
+    return ConfigError(
+        f"cannot combine the losses of the ranks: {cause}",
+        where="use_all_ranks",
+        remedy='pass loss="sum" to use_all_ranks if that factor is a constant, such as 0.5 or the '
+        'batch size, or loss="mean" if it counts or adds up the samples at hand, as len(x) does. '
+        f"Otherwise {_GATHER}",
+        agreed=True,
+    )
+
+
+class RankTerm(NamedTuple):
+    """A term, with its rank and its position in that rank's loss."""
+
+    rank: int
+    position: int
+    summary: TermSummary
+
+
+def match_terms(losses: Sequence[LossSummary], terms: list[RankTerm]) -> list[list[RankTerm]]:
+    """Group the terms that are parts of the same term of the global batch's loss."""
+    by_key: dict[str, dict[int, list[RankTerm]]] = defaultdict(lambda: defaultdict(list))
+    for term in terms:
+        by_key[term.summary.key][term.rank].append(term)
+    groups = []
+    for by_rank in by_key.values():
+        if (merged := _merge_loop(losses, list(by_rank.values()))) is not None:
+            groups.append(merged)
+            continue
+        for index in range(max(map(len, by_rank.values()))):
+            groups.append([parts[index] for parts in by_rank.values() if index < len(parts)])
+    return groups
+
+
+def _merge_loop(
+    losses: Sequence[LossSummary], ranks: list[list[RankTerm]]
+) -> list[RankTerm] | None:
+    """Return equal terms as one group if they come from a loop over samples or chunks."""
+    terms = [term for parts in ranks for term in parts]
+    is_varying = len({len(parts) for parts in ranks}) > 1
+    samples = [losses[parts[0].rank].samples for parts in ranks]
+    is_per_sample = all(n and len(parts) % n == 0 for n, parts in zip(samples, ranks, strict=True))
+    is_per_sample &= is_varying or not all(term.summary.is_whole for term in terms)
+    lengths = [len(parts) for parts in ranks]
+    for counts in [samples] * is_per_sample + [lengths] * is_varying:
+        pairs = [
+            (term, count) for count, parts in zip(counts, ranks, strict=True) for term in parts
+        ]
+        if all(count in term.summary.divisors for term, count in pairs):
+            return [_redefine(term, kind="mean", counts=(count,)) for term, count in pairs]
+    if is_varying and all(term.summary.is_summed for term in terms):
+        is_uniform = all(len({term.summary.counts for term in parts}) == 1 for parts in ranks)
+        return terms if is_uniform else None
+    if is_varying and is_per_sample and all(term.summary.factor == 1 for term in terms):
+        return [_redefine(term, kind="sum") for term in terms]
+    return None
+
+
+def _redefine(term: RankTerm, **changes: object) -> RankTerm:
+    return term._replace(summary=term.summary._replace(is_empty=False, **changes))  # type: ignore[arg-type]
+
+
+class TermScaler:
+    """Decides whether terms are means or sums, and remembers that for batches that cannot tell.
+
+    Attributes:
+        declaration: What the user has declared, or None.
+    """
+
+    def __init__(self) -> None:
+        self.declaration: LossDeclaration | None = None
+        self._sums: set[str] = set()  # by signature
+        self._means: dict[str, float | None] = {}  # with their factor, as long as it is constant
+
+    def scale(self, losses: Sequence[LossSummary], group: list[RankTerm]) -> dict[int, Scale]:
+        """Return the factor of a term for each rank that has it.
+
+        Raises:
+            ConfigError: The term is no mean or sum, or only the user can know which it is.
+        """
+        terms = {term.rank: term.summary for term in group}
+        kinds = {term.summary.kind for term in group}
+        if "other" in kinds:
+            operation = next(t.summary.key for t in group if t.summary.kind == "other").split()[-1]
+            raise coupling_error(f"the operation {operation} acts on values of several samples")
+        is_everywhere = len(terms) == sum(loss.weight > 0 for loss in losses)
+        is_whole = all(term.is_whole and not term.is_summed for term in terms.values())
+        if "custom" in kinds or (is_whole and not is_everywhere):  # such as a rank's own mixup
+            return {rank: np.ones(1) for rank in terms}
+        shares = self._share(terms, [losses[rank].samples for rank in terms], len(losses))
+        return {rank: share * len(losses) / losses[rank].weight for rank, share in shares.items()}
+
+    def _share(
+        self, terms: dict[int, TermSummary], samples: list[int], ranks: int
+    ) -> dict[int, Scale]:
+        """Return the factor of each rank's term in the loss of the global batch."""
+        summaries = list(terms.values())
+        kinds = {term.kind for term in summaries}
+        if "compensated" in kinds:
+            return {rank: np.full(1, 1 / ranks) for rank in terms}
+        counts = [np.array(term.counts, float) * (not term.is_empty) for term in summaries]
+        factors = [term.factor for term in summaries]
+        is_varying = len(set(factors)) > 1
+        if not summaries[0].is_summed and "sum" not in kinds:
+            if is_varying and _is_constant(
+                [f / (n or 1) for f, n in zip(factors, samples, strict=True)]
+            ):
+                is_sum = len(set(samples)) > 1  # a mean times `len(x)`
+                if is_sum:
+                    return {rank: np.ones(1) for rank in terms}
+            if "relative" in kinds and is_varying and self.declaration != "mean":
+                raise _factor_error("a mean is divided by a tensor that differs between the ranks")
+        elif (divisors := self._divide_sum(summaries, samples)) is None:
+            self._sums.update(term.signature for term in summaries)
+            return {rank: np.ones(1) for rank in terms}
+        else:
+            counts = divisors or counts
+            for term in summaries:
+                is_constant = self._means.get(term.signature, term.factor) == term.factor
+                self._means[term.signature] = (
+                    term.factor if is_constant and not is_varying else None
+                )
+        total = np.sum(np.broadcast_arrays(*counts), axis=0)
+        shares = [np.divide(c, total, out=np.ones_like(total), where=total > 0) for c in counts]
+        return dict(zip(terms, shares, strict=True))
+
+    def _divide_sum(self, terms: list[TermSummary], samples: list[int]) -> list[Scale] | None:
+        """Return None for a true sum, [] if its counts make it a mean, or else other counts."""
+        kinds = {term.kind for term in terms}
+        factors = [term.factor for term in terms]
+        if len({term.counts for term in terms}) > 1 and all(map(_has_count, terms)):
+            return []
+        if len(set(samples)) > 1 and _is_constant(
+            [f * n for f, n in zip(factors, samples, strict=True)]
+        ):
+            return [np.full(1, float(count)) for count in samples]
+        if self.declaration == "mean":
+            has_factor = len(set(factors)) > 1 or not all(samples)
+            counts = [1 / factor for factor in factors] if has_factor else samples
+            return [] if kinds == {"mean"} else [np.full(1, float(count)) for count in counts]
+        if any(self._means.get(term.signature, term.factor) != term.factor for term in terms):
+            return []  # its factor has followed the batch
+        is_declared = self.declaration == "sum" or any(t.signature in self._sums for t in terms)
+        if kinds == {"mean"} and not (is_declared and terms[0].divisors):
+            return []
+        if is_declared or kinds <= {"sum"}:
+            return None
+        raise _factor_error(f"a sum over the samples has the factor {factors[0]:.6g}")
+
+
+def _has_count(term: TermSummary) -> bool:
+    return term.kind == "mean" or all(math.isclose(c, round(c), abs_tol=1e-4) for c in term.counts)
+
+
+def _is_constant(values: list[float]) -> bool:
+    return all(math.isclose(value, values[0], rel_tol=1e-6) for value in values)
