@@ -32,13 +32,6 @@ def _converter() -> ModuleType:
     return tensors
 
 
-@cache
-def _overwrites() -> ModuleType:
-    from mpidl.collectives import overwrites
-
-    return overwrites
-
-
 def _nothing() -> None:
     pass
 
@@ -117,9 +110,8 @@ def checked_buffer(
             checks.refuse_read_only(what, name)
         buffer = FlatBuffer(array)
     else:
-        if writable:  # first, because the buffer is a further user of the tensor's memory
-            with _reading(given):
-                _overwrites().watch_overwritten(given, what)
+        if writable:
+            mark_overwritten(given)
         buffer = _tensor_buffer(given)
     if booleans and buffer.array.dtype == np.bool_:
         buffer.array = buffer.array.view(np.uint8)
@@ -127,9 +119,19 @@ def checked_buffer(
     return buffer
 
 
+def mark_overwritten(tensor: Any) -> None:
+    """Make autograd raise an error if a backward pass needs the present values of a tensor.
+
+    Collectives write through raw memory, which autograd does not notice.
+    """
+    if not tensor.is_inference():
+        sys.modules["torch"].autograd.graph.increment_version(tensor)
+
+
 def is_contiguous_array(given: object) -> bool:
-    """Return whether `given` is an array in C order, as opposed to a tensor or a strided view."""
-    return bool(getattr(getattr(given, "flags", None), "c_contiguous", False))
+    """Return whether `given` is an aligned array in C order, and no tensor or strided view."""
+    flags = getattr(given, "flags", None)
+    return bool(getattr(flags, "c_contiguous", False) and getattr(flags, "aligned", True))
 
 
 def open_flat(

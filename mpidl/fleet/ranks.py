@@ -184,8 +184,8 @@ def register_paddle_optimizer(optimizer: PaddleOptimizer, strategy: object) -> N
             "distributed_optimizer cannot change the name or the options of the strategy",
             remedy="pass this strategy to fleet.init",
         )
-    if members().size > 1 and members().is_root:
-        paddle_backward.add_optimizer(optimizer)
+    if members().size > 1:
+        paddle_backward.add_optimizer(optimizer, members())
 
 
 def chosen() -> SyncConfig:

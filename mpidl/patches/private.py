@@ -2,8 +2,8 @@
 
 Functions and classes are PyTorch's own objects, and attribute readers are `operator.attrgetter`s,
 so neither adds a Python call. A name that this PyTorch lacks raises an error when it is used.
-Some supported versions lack `tensor_use_count`, `storage_use_count` or `swap_storage`, so a caller
-must first test whether these are true.
+Some supported versions lack `storage_use_count` or `swap_storage`, so a caller must first test
+whether these are true.
 """
 
 from __future__ import annotations
@@ -35,8 +35,6 @@ def _reader(example: Any, name: str, purpose: str) -> Any:
 tensor_version = _reader(torch.Tensor, "_version", "detect in-place changes")
 tensor_hooks = _reader(torch.Tensor, "_backward_hooks", "find gradient hooks")  # or None
 is_view = _find("torch.Tensor._is_view", "tell views from tensors that own their memory")
-view_base = _reader(torch.Tensor, "_base", "find the tensor that a view belongs to")  # or None
-tensor_use_count = _find("torch.Tensor._use_count", "find tensors that autograd has saved")
 sparse_indices = _find("torch.Tensor._indices", "read sparse tensors without coalescing them")
 sparse_values = _find("torch.Tensor._values", "read sparse tensors without coalescing them")
 storage_id = _find("torch._C._storage_id", "find tensors that share memory")

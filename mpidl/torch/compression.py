@@ -7,8 +7,7 @@ from typing import Any
 
 import torch
 
-from mpidl.log import logger
-from mpidl.torch.resume.group import is_first_rank
+from mpidl.errors import ConfigError
 
 
 class TensorCompressor:
@@ -56,10 +55,12 @@ def settings_of(compression: Any) -> Any:
         getattr_static(compression, member, None) is not getattr_static(base, member)
         for member in ("compress", "decompress", "dtype")
     )
-    if is_custom and isinstance(setting, str) and is_first_rank():
+    if is_custom and isinstance(setting, str):
         name = getattr(compression, "__name__", type(compression).__name__)
-        logger.warning(
-            f"the methods and dtype of the compressor {name} are ignored for gradients, which are "
-            f'sent with compression={setting!r}; pass one of mpidl\'s compressors, such as "bf16"'
+        raise ConfigError(
+            f"gradients cannot be sent with the methods or the dtype of the compressor {name}",
+            where="compression",
+            remedy='pass Compression.fp16, or one of mpidl\'s compressors, such as "bf16"',
+            agreed=True,
         )
     return setting

@@ -15,14 +15,13 @@ from mpidl.backend.pickling import NotCopyableError
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
-from mpidl.log import logger
 from mpidl.patches import private
 from mpidl.torch.collectives import Adasum, Average, Sum, grouped_allreduce_
 from mpidl.torch.compression import Compression, settings_of
 from mpidl.torch.gradients.step import StepExchange
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.errors import with_horovod_errors
-from mpidl.torch.ranks import ProcessSet, group_of, init, rank
+from mpidl.torch.ranks import ProcessSet, group_of, init
 from mpidl.torch.values import copy_parameters, keeping_originals, overwritten
 
 # Horovod's options after `op`, in its order. The first three only tune how gradients are sent.
@@ -33,12 +32,8 @@ _INSTANCE_METHODS = (
     *("set_backward_passes_per_step", "add_param_group"),
 )
 _REPEATED = (
-    "optimizer.step() called without optimizer.skip_synchronize() all-reduces the gradients that "
-    "synchronize() has already reduced; call step() inside that context"
-)
-_REPEATED_IN_CLOSURE = (
-    "step(closure) all-reduces the gradients that synchronize() has already reduced\n"
-    "  what to do: call step(closure) inside optimizer.skip_synchronize()"
+    "optimizer.step() called without optimizer.skip_synchronize() may all-reduce the gradients "
+    "again after synchronize(); call step() inside that context"
 )
 
 
@@ -120,7 +115,7 @@ class _Distributed(_Mixin):
         is_complete = self._skips
         if self._is_synchronized and not (self._skips or exchange.began):
             warnings.warn(_REPEATED, stacklevel=2)
-            is_complete = exchange.is_compressed  # compressing twice would lose more of a gradient
+            is_complete = not exchange.is_repeatable
         self._is_synchronized = False
         if exchange.averages_locally:
             results: list[Any] = []
@@ -146,9 +141,7 @@ class _Distributed(_Mixin):
             exchange = self._exchange
             is_reduced = self._is_synchronized and not exchange.began
             self._is_synchronized = False
-            if not (is_reduced and self._skips):
-                if is_reduced and (exchange.is_compressed or not exchange.average):
-                    exchange.warn(_REPEATED_IN_CLOSURE)
+            if not is_reduced or (exchange.is_repeatable and not self._skips):
                 exchange.synchronize()
             return exchange.reduce_loss(loss)
 
@@ -259,7 +252,6 @@ def DistributedOptimizer(
     process_set = options.pop("process_set", process_set)
     group = group_of(process_set)
     compression = settings_of(compression)
-    _warn_of_ignored(op, options | {"compression": compression, "strategy": strategy})
     mixin: type = _Distributed
     if group is not None and not group.included():
         mixin = _Local
@@ -280,18 +272,6 @@ def DistributedOptimizer(
         exchange.is_compressed = compression != "none"
         _attach(optimizer, exchange)
     return _mix_in(optimizer, mixin)
-
-
-def _warn_of_ignored(op: str, options: dict[str, Any]) -> None:
-    """Warn of the arguments that are set, but have no effect."""
-    defaults = {"gradient_predivide_factor": 1, "compression": "none", "strategy": "allreduce"}
-    names = [name for name, value in options.items() if value and value != defaults.get(name)]
-    reason = "op=Adasum combines uncompressed updates of all ranks"
-    if op != Adasum:
-        names = [name for name in names if name in _HOROVOD_OPTIONS[:3]]
-        reason = "gradients are divided before their sum, and are sent in buckets of bucket_mib"
-    if names and rank() == 0:
-        logger.warning(f"DistributedOptimizer ignores {', '.join(names)}: {reason}")
 
 
 def _unique_names(optimizer: Any, named: Iterable[tuple[str, Any]] | None) -> dict[int, str]:

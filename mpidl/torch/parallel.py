@@ -6,20 +6,21 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, get_args
 
 import torch
 
 from mpidl import distributed as dist
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
+from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
 from mpidl.patches import private
 from mpidl.torch.batches.loader import share_batches
 from mpidl.torch.batches.noise import separate_generators
 from mpidl.torch.compression import settings_of
 from mpidl.torch.gradients.backward import BackwardExchange
-from mpidl.torch.gradients.replica import replicate
+from mpidl.torch.gradients.replica import BufferRule, replicate
 from mpidl.torch.gradients.tracking import is_lazy
 from mpidl.torch.horovod.errors import with_horovod_errors
 from mpidl.torch.losses.scales import LossDeclaration
@@ -130,6 +131,16 @@ class _ModuleExchange(BackwardExchange):
             broadcast_together(dense, self.group)
 
 
+def _check_choice(name: str, value: str | None, choices: tuple[str, ...]) -> None:
+    if value is not None and value not in choices:
+        raise ConfigError(
+            f"{name} must be one of {', '.join(map(repr, choices))}, but is {value!r}",
+            where="use_all_ranks",
+            remedy="omit it, unless an error asks for it",
+            agreed=True,
+        )
+
+
 def use_all_ranks(
     module: Any,
     optimizer: Any,
@@ -138,6 +149,7 @@ def use_all_ranks(
     loss: LossDeclaration | None = None,
     quiet: bool = True,
     synchronized: bool = True,
+    buffers: BufferRule | None = None,
     **options: Any,
 ) -> Any:
     """Make a single-process training loop run on all ranks, with the same result. Collective.
@@ -159,6 +171,8 @@ def use_all_ranks(
         quiet: Only rank 0 writes to stdout from now on; all ranks still write to stderr.
         synchronized: If False, batch norm uses each rank's own samples, as in DDP. This is needed
             if the ranks may run different batch norm layers, as with stochastic depth.
+        buffers: Needed only if the module updates a buffer from its samples, outside batch norm.
+            "mean" averages it after each backward pass, and "per_rank" lets it differ.
         options: Options of the strategy allreduce, as in the section [sync].
 
     Returns:
@@ -184,14 +198,15 @@ def use_all_ranks(
         4
         4
     """
+    _check_choice("loss", loss, get_args(LossDeclaration))
+    _check_choice("buffers", buffers, get_args(BufferRule))
     shared = share_batches(loader)
-    if loss is not None:
-        shared.loss_review.declare(loss)
+    shared.loss_review.declare(loss, synchronized=synchronized)
     shared.loss_review.activate()
     if "compression" in options:
         options["compression"] = settings_of(options["compression"])
     settings = DistributedStrategy("allreduce", options).settings()
-    exchange = replicate(module, optimizer, settings, synchronized=synchronized)
+    exchange = replicate(module, optimizer, settings, synchronized=synchronized, buffers=buffers)
     shared.epoch_callbacks += [exchange.broadcast_new, shared.loss_review.activate]
     separate_generators()
     if quiet and dist.rank():

@@ -39,8 +39,9 @@ class Shards(IterableDataset):  # type: ignore[misc]
     """Yields this rank's part of each batch of a sharded dataset, reshuffled in each epoch.
 
     Background threads prefetch the data, so iterate over this object directly, or use
-    `DataLoader(shards, batch_size=None)` without workers. Each sample occurs once per epoch. After
-    `break`, the next iteration continues a shuffled epoch, and restarts an unshuffled one.
+    `DataLoader(shards, batch_size=None)` without workers. Each sample occurs once per epoch. A
+    look with `next(iter(shards))` takes nothing from the next loop. After a later `break`, the next
+    iteration continues a shuffled epoch, and restarts an unshuffled one.
 
     The global batches do not depend on the number of ranks, except that a last batch with fewer
     samples than ranks borrows some from the batch before it.
@@ -115,6 +116,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         self.step = 0
         # The epochs that were at most looked at since `set_epoch`, each with its first step
         self._unused = {0: 0}
+        self._has_undone_look = False  # since a loop last took a second batch
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the threads and the communicator, for a spawned process."""
@@ -149,6 +151,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
                             to_tensors(a, self._channels.get(n, ())) for n, a in arrays.items()
                         )
                         self._unused.pop(position[0], None)  # a look does not ask for more
+                        self._has_undone_look = False
                         if iteration != self._iterations:
                             if not self._return_to(*position):
                                 return
@@ -182,25 +185,28 @@ class Shards(IterableDataset):  # type: ignore[misc]
             self._unused[self.epoch] = 0
 
     def _begin_iteration(self) -> None:
-        if (worker := get_worker_info()) is not None:
-            remedy = "set num_workers=0, since it prefetches in threads; or use ShardDataset"
-            if worker.num_workers > 1:
-                what = f"each of the {worker.num_workers} DataLoader workers would read all batches"
-                raise ConfigError(what, where=WHERE, remedy=remedy)
-            self._warn_once(f"a worker keeps its position, so epochs may repeat an order: {remedy}")
+        if get_worker_info() is not None:
+            raise ConfigError(
+                "cannot be read in DataLoader workers, which would repeat batches or their order",
+                where=WHERE,
+                remedy="set num_workers=0, since it prefetches in threads; or use ShardDataset",
+            )
         self._warn_of_order()
         self._iterations += 1
         self._end_finished_epoch()
-        is_abandoned = self._reached == (self.epoch, self.step)
-        if self.step >= len(self):
-            self._warn_once("restored after the last batch of an epoch, so this iteration is empty")
-        elif is_abandoned and not self._settings["shuffle"]:
+        is_abandoned = self._reached == (self.epoch, self.step) and self.step < len(self)
+        if is_abandoned and not self._settings["shuffle"]:
             self.step = 0
-        elif is_abandoned:
-            self._warn_once(
-                "an iteration ended early, so this one yields only the rest of the epoch. To start "
-                "again, set shards.step = 0; for validation data, pass shuffle=False"
-            )
+        elif is_abandoned and self.epoch in self._unused:
+            self._undo_look()
+
+    def _undo_look(self) -> None:
+        """Start a whole epoch after an iteration that has taken only one batch."""
+        if self._has_undone_look:  # each `next(iter(shards))` of a loop must get other samples
+            self.epoch += 1
+            self._unused = {self.epoch: 0}
+        self.step = self._unused[self.epoch]
+        self._has_undone_look = True
 
     def _warn_of_order(self) -> None:
         roles = [field.role for field in self._reader.fields.values()]
@@ -252,24 +258,24 @@ class Shards(IterableDataset):  # type: ignore[misc]
         # Before the last step, the previous batch has decided which samples remain.
         if first < len(self) - 1 or not self._last_size:
             self._last_size = choose_last_size(sampler)
+            if (smallest := min(self._last_size, sampler.global_batch)) < sampler.size:
+                raise ConfigError(
+                    f"each of the {sampler.size} ranks needs a sample, but a batch has {smallest}",
+                    where=WHERE,
+                    remedy="choose a global_batch of at least twice the ranks, or drop_last=True",
+                    agreed=True,
+                )
         is_balanced = "window" in self._order
         regular = count_regular_steps(sampler, self._last_size) if is_balanced else len(self)
         for batch in islice(loader.epoch(epoch, first), max(regular - first, 0)):
-            self._warn_if_empty(batch.count)
             yield {n: a if isinstance(a, Ragged) else a.copy() for n, a in batch.arrays.items()}
         if regular < len(self):
             indices = divide_last_steps(sampler, epoch, self._last_size)
             for step in range(max(first, regular), len(self)):
-                self._warn_if_empty(len(indices[step]))
                 yield read_indices(self._reader, indices[step])
 
-    def _warn_if_empty(self, count: int) -> None:
-        if not count:
-            text = "this rank's last batch is empty, so its mean loss is NaN: pass drop_last=True"
-            self._warn_once(text, on_any_rank=True)
-
-    def _warn_once(self, text: str, *, on_any_rank: bool = False) -> None:
-        if text not in self._warnings and (on_any_rank or self._ranks()[0] == 0):
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings and self._ranks()[0] == 0:
             self._warnings.add(text)
             logger.warning(f"Shards of {self._reader.folder}: {text}")
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from paddle import Tensor
 from paddle.nn import Layer
 from paddle.optimizer import Optimizer
 
-from mpidl.distributed.paddle.gradients import PaddleReplica
-from mpidl.log import logger
-from mpidl.messages import list_names
+from mpidl.collectives import get_group
+from mpidl.comm.context import Context
+from mpidl.distributed.paddle.gradients import PaddleReplica, ReplicaWatch
 from mpidl.patches.paddle import RUN_BACKWARD, optimized_parameters
 
 
@@ -24,7 +25,7 @@ class PaddleBackward:
     def __init__(self) -> None:
         # A replica lives as long as its layer. The ranks may collect a wrapper at different times.
         self._replicas: WeakKeyDictionary[Layer, PaddleReplica] = WeakKeyDictionary()
-        self._unchecked: list[Optimizer] = []
+        self._watched: list[tuple[list[Tensor], ReplicaWatch, Context]] = []  # by optimizer
         self._is_running = False
         self._original = RUN_BACKWARD.current()
 
@@ -35,10 +36,10 @@ class PaddleBackward:
             self._replicas[layer].close()
         self._replicas[layer] = replica
 
-    def add_optimizer(self, optimizer: Optimizer) -> None:
-        """Warn after the next backward pass if it trains parameters that are not synchronized."""
+    def add_optimizer(self, optimizer: Optimizer, context: Context) -> None:
+        """Compare those of its parameters between the ranks that belong to no distributed layer."""
         self._install()
-        self._unchecked.append(optimizer)
+        self._watched.append((list(optimized_parameters(optimizer)), ReplicaWatch(), context))
 
     def _install(self) -> None:
         if not RUN_BACKWARD.is_applied:
@@ -59,18 +60,25 @@ class PaddleBackward:
         for replica in replicas:
             if replica.is_due:
                 replica.average()
-        while self._unchecked:
-            _warn_of_local_parameters(self._unchecked.pop(), list(self._replicas))
+        self._compare_other_parameters()
 
+    def _compare_other_parameters(self) -> None:
+        """Raise if trained parameters diverge because nothing averages their gradients."""
+        watched, self._watched = self._watched, []
+        for parameters, watch, context in watched:
+            if named := self._find_outside(parameters):
+                if watch.count_exchange():
+                    watch.compare(named, get_group(context))
+                self._watched.append((parameters, watch, context))
 
-def _warn_of_local_parameters(optimizer: Optimizer, layers: list[Layer]) -> None:
-    wrapped = {id(tensor) for layer in layers for tensor in layer.parameters()}
-    trained = [tensor for tensor in optimized_parameters(optimizer) if not tensor.stop_gradient]
-    if names := [tensor.name for tensor in trained if id(tensor) not in wrapped]:
-        logger.warning(
-            f"the gradients of {list_names(names)} are not averaged over the ranks; pass their "
-            "layer to fleet.distributed_model"
-        )
+    def _find_outside(self, parameters: list[Tensor]) -> list[tuple[str, Tensor]]:
+        """Return the trainable parameters of no distributed layer, named by their position."""
+        wrapped = {id(tensor) for layer in self._replicas for tensor in layer.parameters()}
+        return [
+            (f"parameter {index} of an optimizer", tensor)
+            for index, tensor in enumerate(parameters)
+            if id(tensor) not in wrapped and not tensor.stop_gradient
+        ]
 
 
 paddle_backward = PaddleBackward()  # one per process, like the function that it wraps

@@ -14,8 +14,7 @@ from paddle import Tensor
 from mpidl.backend import create_ops
 from mpidl.collectives import Group
 from mpidl.comm.context import Context
-from mpidl.errors import ConfigError, NumericsError
-from mpidl.log import logger
+from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.patches.paddle import call_after_accumulation
 from mpidl.sync import AllReduce, RunInfo, StepScalars
@@ -139,32 +138,27 @@ class MainGradient:
 
 
 class ReplicaWatch:
-    """Compares the parameters of the ranks after a few exchanges, and warns once if they differ."""
+    """Compares the parameters of the ranks after a few exchanges."""
 
     def __init__(self) -> None:
         self._exchanges = 0
-        self._has_warned = False
 
     def count_exchange(self) -> bool:
         """Count an exchange, and return whether to call `compare` now."""
         self._exchanges += 1
-        return is_check_due(self._exchanges) and not self._has_warned
+        return is_check_due(self._exchanges)
 
     def compare(self, named: Iterable[tuple[str, Tensor]], group: Group) -> None:
-        """Warn on rank 0 if a parameter differs between the ranks. Collective."""
-        try:
-            require_identical(
-                group,
-                replicated_arrays(named),
-                when=f"in gradient exchange {self._exchanges}",
-                cause="the ranks train different networks",
-                remedy="load weights on all ranks, or before fleet.distributed_model, and use "
-                "equal optimizers; if that is intended, set the parameter's no_sync = True",
-            )
-        except NumericsError as error:
-            self._has_warned = True
-            if group.rank == 0:
-                logger.warning(str(error))
+        """Raise NumericsError on all ranks if a parameter differs between them. Collective."""
+        require_identical(
+            group,
+            replicated_arrays(named),
+            when=f"in gradient exchange {self._exchanges}",
+            cause="the ranks train different networks",
+            remedy="pass each trained layer to fleet.distributed_model, load weights before that "
+            "or on all ranks, and use equal optimizers; if the difference is intended, set the "
+            "parameter's no_sync = True",
+        )
 
 
 def replicated_arrays(named: Iterable[tuple[str, Tensor]]) -> dict[str, Any]:

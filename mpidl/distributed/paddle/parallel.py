@@ -28,7 +28,6 @@ from mpidl.distributed.paddle.gradients import (
     replicated_arrays,
 )
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.patches.paddle import (
     DATA_PARALLEL,
@@ -73,10 +72,11 @@ def attach_paddle(context: Context, make_strategy: MakeStrategy | None = None) -
     if _attached is None:
         if context.size > 1:
             _reject_earlier_objects()
-            if reset_cached_rank() and context.is_root:
-                logger.warning(
-                    "until now, paddle.distributed has returned rank 0 of 1 on all ranks; if the "
-                    f"script relies on these values, {_INIT_FIRST}"
+            if reset_cached_rank():
+                raise ConfigError(
+                    "paddle.distributed was asked for the rank before it knew the ranks, and has "
+                    "returned rank 0 of 1 on all of them",
+                    remedy=_INIT_FIRST,
                 )
         DATA_PARALLEL.replace_permanently(DataParallel)
         INIT_PARALLEL_ENV.replace_permanently(lambda: None)
@@ -147,12 +147,6 @@ class DataParallel(Layer):  # type: ignore[misc]
         attached = _attached_ranks()
         with attached.context.fail_together("distributing the model"):
             _check_layer(layers, group)
-        is_tuned = (strategy, comm_buffer_size, last_comm_buffer_size) != (None, 25, 1)
-        if is_tuned and attached.context.is_root:
-            logger.warning(
-                "DataParallel ignores strategy, comm_buffer_size and last_comm_buffer_size; set "
-                "the bucket size with fleet.init(bucket_mib=...)"
-            )
         self._layers = layers  # Paddle's name, which scripts use to unwrap the model
         self._syncs = True
         self._replica = None

@@ -1,6 +1,6 @@
 """Recognizes the calls of `mpidl.distributed` that have Paddle's arguments; `calls` runs them.
 
-A call that is valid with mpidl's arguments always keeps mpidl's meaning.
+A call that is valid with mpidl's arguments keeps mpidl's meaning, unless its rank is ambiguous.
 """
 
 from __future__ import annotations
@@ -8,12 +8,11 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, wraps
+from functools import wraps
 from typing import ParamSpec, TypeVar, cast
 
 from mpidl.distributed.paddle import has_bool_dtype, is_paddle_object
 from mpidl.errors import CollectiveError
-from mpidl.log import logger
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -85,7 +84,12 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
             return True
         members = getattr(group, "ranks", ())
         if len(args) > 1 and args[1] in members and members.index(args[1]) != args[1]:
-            _warn_of_group_rank(name)
+            raise CollectiveError(
+                f"{name}: the positional rank {args[1]} is ambiguous, because mpidl counts it "
+                "within the group, and Paddle takes it as a global rank",
+                remedy="write src= or dst= for a global rank, or root=, source= or dest= for "
+                "a rank of the group",
+            )
         return False
 
     @wraps(function)
@@ -107,14 +111,6 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
 
 def _is_list_or_tensor(value: object) -> bool:
     return isinstance(value, list | tuple) or bool(getattr(value, "shape", ()))
-
-
-@cache
-def _warn_of_group_rank(name: str) -> None:
-    logger.warning(
-        f"{name}: a positional rank counts within the group, but Paddle would take it as a global "
-        "rank\n  what to do: write src= or dst= for a global rank"
-    )
 
 
 def explain_missing(module: str, name: str, replacements: Mapping[str, str]) -> AttributeError:

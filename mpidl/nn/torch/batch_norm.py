@@ -26,8 +26,9 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from mpidl.errors import ConfigError
 from mpidl.log import logger
-from mpidl.nn.torch.norm_calls import NormCallLog
+from mpidl.nn.torch.norm_calls import NormCallLog, reject_scripted_norms
 from mpidl.nn.torch.norm_names import (
     COPY_MARK,
     find_calling_layer,
@@ -81,6 +82,7 @@ class NormReduction:
         lockstep: Whether all ranks are known to run the same passes right now, each on its part of
             a batch. If True, batch norm is also synchronized in copies of the module and in
             evaluation mode.
+        is_explicit: Whether the user has chosen a synchronized layer, rather than a whole module.
         gpu_calls: The number of synchronized calls on GPUs so far, in the whole process.
     """
 
@@ -90,6 +92,7 @@ class NormReduction:
     absent = False
     weight = 1.0
     lockstep = False
+    is_explicit = False
     gpu_calls = 0
 
     @cached_property
@@ -149,7 +152,7 @@ def global_batch_norm(
     name, module = find_calling_layer(weight if running_mean is None else running_mean)
     name = name or reduction.name_weight(weight)
     layer = repr(name) if name else f"with {x.shape[1]} channels"
-    reduction.calls.record(layer, len(x))
+    reduction.calls.record(layer, len(x), may_join=reduction.is_explicit)
     call = _Call(layer, reduction.compare, *state, running_mean, running_var, momentum, eps)
     if is_weight_of(module, weight):
         return _normalize(x, weight, bias, call, reduction)
@@ -481,17 +484,8 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction, path: str = ""
         _register(part, reduction)
         vars(part)[COPY_MARK] = name
     mark_weights(module, path)
-    warn_of_scripted_norms(module)
-
-
-def warn_of_scripted_norms(module: torch.nn.Module) -> None:
-    """Warn of each batch norm that cannot be synchronized, because TorchScript runs it."""
-    for _, part in module.named_modules():
-        if _has_scripted_statistics(part):
-            warn_once(
-                f"the batch norm in the TorchScript module {part.original_name} cannot be "
-                "synchronized and uses the statistics of each rank; train the unscripted module"
-            )
+    if reduction.reduce is not None:
+        reject_scripted_norms(module)
 
 
 def release_batch_norm(module: Any, reduction: NormReduction) -> None:
@@ -563,17 +557,6 @@ def _register(caller: Any, reduction: NormReduction) -> None:
     _registered[id(caller)] = reduction
 
 
-def _has_scripted_statistics(module: torch.nn.Module) -> bool:
-    """Return whether a TorchScript module's `forward` may normalize with batch statistics."""
-    # A frozen module has no mode, and a container has no graph.
-    if not (isinstance(module, torch.jit.ScriptModule) and getattr(module, "training", False)):
-        return False
-    graph = getattr(module, "inlined_graph", None)
-    norms = [] if graph is None else graph.findAllNodes("aten::batch_norm")
-    # The sixth input is `training`, which is a constant in a traced module.
-    return any(norm.inputsAt(5).toIValue() is not False for norm in norms)
-
-
 @cache
 def _await_compiler() -> None:
     """Patch the compiler if the program ever imports it. The import takes seconds."""
@@ -620,7 +603,7 @@ def _traces_other_module() -> bool:
         return False
     if any(id(caller) in _registered for caller in callers()):
         return False
-    _reduction_of_copy(traced[0][0], is_marked=False)  # for its warning
+    _reduction_of_copy(traced[0][0], is_marked=False)  # for its error
     return True
 
 
@@ -681,16 +664,18 @@ def _reduction_of_copy(kind: type, *, is_marked: bool) -> NormReduction | None:
     """Return the `NormReduction` for a batch norm layer outside all registered modules, or None.
 
     Such a layer is synchronized only if it is a copy of a registered layer and all ranks run the
-    same passes (`lockstep`). In lockstep, any other layer causes a warning that it uses per-rank
-    statistics.
+    same passes (`lockstep`). In lockstep, any other layer raises ConfigError.
     """
     for reduction in _reductions:
         if reduction.lockstep and reduction.reduce is not None:
             if is_marked and issubclass(kind, private.BatchNormBase):
                 return reduction
             name = "F.batch_norm" if kind is NoneType else kind.__name__
-            warn_once(
-                f"a batch norm ({name}) outside the synchronized module uses the statistics of "
-                "each rank; make it a submodule of the module that use_all_ranks gets"
-            )
+            if not reduction.is_explicit:
+                raise ConfigError(
+                    f"a batch norm ({name}) outside the synchronized module would use the "
+                    "statistics of each rank",
+                    remedy="make it a submodule of the module that use_all_ranks gets, or put it "
+                    "in evaluation mode; or pass synchronized=False to use_all_ranks",
+                )
     return None

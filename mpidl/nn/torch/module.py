@@ -32,7 +32,6 @@ from mpidl.nn.torch.batch_norm import (
     release_batch_norm,
     synchronize_batch_norm,
     synchronized_pass,
-    warn_of_scripted_norms,
 )
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
@@ -41,6 +40,7 @@ from mpidl.nn.torch.device import PRECISIONS, Seeding, device_of, follow_threads
 from mpidl.nn.torch.external import ExternalWeights
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.memory import trim_heap
+from mpidl.nn.torch.norm_calls import reject_scripted_norms
 from mpidl.nn.torch.sharded.binding import ReadOnlyBinding, ShardedBinding
 from mpidl.nn.torch.state import BufferState, stored, stored_shape
 from mpidl.nn.torch.tensors import FLOAT, Arguments, from_numpy, to_array, to_tensor
@@ -612,7 +612,7 @@ class TorchModule(Layer, PythonState):
         if self._mode != train or self.module.training != train:
             self._set_mode(train)
         if train and not self.has_trained and self._synchronized and self.runtime._has_replicas:
-            warn_of_scripted_norms(self.module)  # they do not set `needs_collective`
+            reject_scripted_norms(self.module)  # they do not set `needs_collective`
         self.has_trained |= train
         is_shared = train and self.needs_collective and self.runtime.reduce is not None
         if is_shared and not self._is_registered:  # not earlier: it splits compiled graphs

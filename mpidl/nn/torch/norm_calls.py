@@ -1,4 +1,4 @@
-"""Records which batch norm layers are synchronized, and detects ghost batch norm.
+"""Records which batch norm layers are synchronized, and rejects ghost and scripted ones.
 
 A synchronized call is taken to hold this rank's part of one batch. If a module instead normalizes
 small groups of samples one after another, the k-th groups of all ranks are joined.
@@ -6,7 +6,9 @@ small groups of samples one after another, the k-th groups of all ranks are join
 
 from __future__ import annotations
 
-from mpidl.log import logger
+import torch
+
+from mpidl.errors import ConfigError
 from mpidl.patches import private
 
 
@@ -22,7 +24,6 @@ class NormCallLog:
         self._remedy = remedy
         self._samples = 0
         self._called_with_part: set[str] = set()
-        self._has_warned = False
 
     def begin_batch(self, samples: int) -> None:
         """Begin a batch of which this rank has `samples` samples; 0 if that is unknown."""
@@ -35,16 +36,42 @@ class NormCallLog:
         self._is_new = dict.fromkeys(self._is_new, False)
         return layers
 
-    def record(self, layer: str, rows: int) -> None:
-        """Record a call, and warn if it is the layer's second with only a part of the batch."""
+    def record(self, layer: str, rows: int, *, may_join: bool = False) -> None:
+        """Record a call, and raise if it is the layer's second with only a part of the batch.
+
+        Args:
+            may_join: Whether the user has asked for this layer to join any call.
+        """
         self._is_new.setdefault(layer, True)
-        if rows >= self._samples or self._has_warned or private.graph_task_id() != -1:
+        if rows >= self._samples or may_join or private.graph_task_id() != -1:
             return  # a call within a backward pass is a recomputation
         if layer in self._called_with_part:
-            self._has_warned = True
-            logger.shared_warning(
-                f"batch norm {layer} is called several times with parts of a batch, and each call "
-                "is joined with that of the other ranks, so the groups may differ from those of "
-                f"one process\n  what to do: to normalize each group by itself, {self._remedy}"
+            raise ConfigError(
+                f"batch norm {layer} is called several times with parts of a batch, and joining "
+                "each call with that of the other ranks would change the groups of one process",
+                remedy=f"to normalize each group by itself, {self._remedy}",
             )
         self._called_with_part.add(layer)
+
+
+def reject_scripted_norms(module: torch.nn.Module) -> None:
+    """Raise ConfigError if TorchScript runs a batch norm, which cannot be synchronized."""
+    for part in module.modules():
+        # The graph of a parent does not show whether its layers are in evaluation mode.
+        is_parent = any(_find_scripted_norms(child) for child in part.children())
+        if getattr(part, "training", False) and not is_parent and _find_scripted_norms(part):
+            raise ConfigError(
+                f"cannot synchronize the batch norm of the TorchScript module {part.original_name}",
+                remedy="train the unscripted module; or, for per-rank statistics, pass "
+                "synchronized=False to use_all_ranks, or set model.synchronized = false",
+                agreed=True,
+            )
+
+
+def _find_scripted_norms(module: torch.nn.Module) -> list[object]:
+    """Return the calls in a TorchScript `forward` that may normalize with batch statistics."""
+    is_scripted = isinstance(module, torch.jit.ScriptModule)
+    graph = getattr(module, "inlined_graph", None) if is_scripted else None  # none in a container
+    norms = [] if graph is None else graph.findAllNodes("aten::batch_norm")
+    # The sixth input is `training`, which is a constant in a traced module.
+    return [norm for norm in norms if norm.inputsAt(5).toIValue() is not False]

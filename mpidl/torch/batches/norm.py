@@ -110,6 +110,7 @@ class SyncBatchNorm(private.BatchNormBase):  # type: ignore[misc]
     ) -> None:
         super().__init__(*(() if features is None else (features,)), *args, **options)
         self._reduction = _LoopReduction(process_set)
+        self._reduction.is_explicit = True
         self._synchronize()
 
     def __setstate__(self, state: dict[str, Any]) -> None:

@@ -69,14 +69,19 @@ class BatchWeights:
         calls: Has "size" and "allreduce" once the program has called these functions, with which
             it may have adapted its loss to the ranks.
         is_counted: Whether the latest loss was weighted by its own counts, whatever its batch.
+        loss_scale: The factor of the latest loss in the weighted average that gives the loss of
+            the global batch; None if its terms need different factors.
         weights_all_loaders: Whether a `DistributedOptimizer` applies `weight`.
     """
 
     def __init__(self) -> None:
-        self.norm_calls = NormCallLog("pass synchronized=False to use_all_ranks")
+        self.norm_calls = NormCallLog(
+            "pass synchronized=False to use_all_ranks; to join them, use mpidl.torch.SyncBatchNorm"
+        )
         self.batch: object = None
         self.calls: set[str] = set()
         self.is_counted = False
+        self.loss_scale: float | None = 1.0
         self.weights_all_loaders = False
         self._epochs: list[WeightedEpoch] = []  # running; the last one yielded the current batch
         self._ended: WeightedEpoch | None = None  # the last one, if its batches may be used later

@@ -110,7 +110,6 @@ class GradientExchange(ABC):
         self._exchanges = 0
         self._were_identical: Callable[[], bool] | None = None  # see `_check_if_due`
         self._losses_were_equal: list[bool] = []
-        self._warnings: set[str] = set()
 
     @property
     def strategy(self) -> SynchronousStrategy | None:
@@ -157,12 +156,13 @@ class GradientExchange(ABC):
 
     def _broadcast(self, tensors: dict[str, Any]) -> None:
         self.tracked.new = {}
-        for name in tensors:
-            if self.tracked.replacements[name] > 2:
-                self.warn(
-                    f"{name} is repeatedly replaced by a new Parameter, and all ranks take rank "
-                    "0's value; update it in place from values that are identical on all ranks"
-                )
+        replaced = {name: t for name, t in tensors.items() if self.tracked.replacements[name] > 2}
+        if replaced:
+            self.require_identical(
+                replaced,
+                "it is repeatedly replaced by a new Parameter",
+                "update it in place, from values that are identical on all ranks",
+            )
         copy_parameters(tensors, 0, group_of(self.process_set))
 
     def _is_buffered(self, tensor: Any) -> bool:
@@ -184,12 +184,11 @@ class GradientExchange(ABC):
     def _rebuild(self) -> None:
         named, new = self.tracked.named, self.tracked.new
         used = {name: tensor for name, tensor in new.items() if tensor.grad is not None}
-        if names := guard.differing_tensors(self.group, used):
-            self.warn(
-                f"{', '.join(names)} had different values on the ranks in the first backward "
-                "pass and now take rank 0's; call use_all_ranks or broadcast_parameters after "
-                "creating parameters"
-            )
+        self.require_identical(
+            used,
+            "it was first seen after a backward pass had used it",
+            "call use_all_ranks or broadcast_parameters after you create a parameter",
+        )
         self._broadcast(new)
         local = [name for name, tensor in named.items() if self._is_buffered(tensor)]
         trainable = set().union(*self.context.allgather_object(local, list[str]))
@@ -335,31 +334,35 @@ class GradientExchange(ABC):
         """Return whether sparse gradients stay sparse after the exchange."""
         return True
 
-    def reduce_loss(self, loss: Any) -> Any:
-        """All-reduce the loss in the same way as the gradients, so that line searches agree."""
+    def reduce_loss(self, loss: Any, scale: float = 1.0) -> Any:
+        """All-reduce `scale` times a loss like the gradients, so that line searches agree."""
         if loss is None:
             return None
         is_tensor = isinstance(loss, torch.Tensor)
         local = loss.detach() if is_tensor else torch.tensor(loss, dtype=torch.float64)
-        total = local * self.weight
+        total = local * (self.weight * scale) if self.weight * scale else torch.zeros_like(local)
         dist.all_reduce(total, "mean" if self.average else "sum", group=group_of(self.process_set))
-        if not self.average and self.context.is_root and self.context.size > 1:
-            self._state_summed_loss(local, total)
+        if not self.average and self.context.size > 1:
+            self._check_summed_loss(local, total)
         return total if is_tensor else total.tolist()
 
-    def _state_summed_loss(self, local: torch.Tensor, total: torch.Tensor) -> None:
-        """Log that a closure's loss is summed, and warn if the closure seems to have summed it."""
+    def _check_summed_loss(self, local: torch.Tensor, total: torch.Tensor) -> None:
+        """Log that a closure's loss is summed, and raise if the closure has summed it already."""
         ranks = self.context.size
-        state_arithmetic(f"the closure's loss and gradients are summed over {ranks} ranks")
+        if self.context.is_root:
+            state_arithmetic(f"the closure's loss and gradients are summed over {ranks} ranks")
         if len(self._losses_were_equal) >= COMPARED_LOSSES or not local.is_floating_point():
             return
         tolerance = ranks * torch.finfo(local.dtype).eps
         is_equal = bool(local.any()) and torch.allclose(total, local * ranks, tolerance, 0)
-        self._losses_were_equal.append(is_equal)
+        self._losses_were_equal.append(all(self.context.allgather_object(is_equal, bool)))
         if self._losses_were_equal.count(True) == COMPARED_LOSSES:
-            self.warn(
-                f"the closure returns the same loss on all ranks, so the optimizer gets {ranks} "
-                "times that loss\n  what to do: return this rank's own loss, without an allreduce"
+            raise ConfigError(
+                f"the closure returns the same loss on all ranks, so the optimizer would get "
+                f"{ranks} times that loss",
+                where="mpidl.torch",
+                remedy="return this rank's own loss, without an allreduce",
+                agreed=True,
             )
 
     # --- ranks that have joined ---
@@ -387,7 +390,11 @@ class GradientExchange(ABC):
         """
         if not self.averages_locally and self.context.size > 1:
             when = f"after {self._exchanges} gradient exchange(s)"
-            guard.require_identical_parameters(self.group, self._replicated(), when)
+            guard.require_identical_tensors(self.group, self._replicated(), when=when)
+
+    def require_identical(self, tensors: dict[str, Any], cause: str, remedy: str) -> None:
+        """Raise NumericsError on all ranks if a tensor differs between them. Collective."""
+        guard.require_identical_tensors(self.group, tensors, cause=cause, remedy=remedy)
 
     def _replicated(self) -> dict[str, Any]:
         """Return the parameters that must be identical on all ranks."""
@@ -409,13 +416,6 @@ class GradientExchange(ABC):
     def _compared(self) -> dict[str, Any]:
         """Return all tensors that `check_consistency` compares."""
         return self._replicated()
-
-    def warn(self, text: str) -> None:
-        """Print a warning on the first rank, once."""
-        if text not in self._warnings and self.context.size > 1:
-            self._warnings.add(text)
-            if self.context.is_root:
-                logger.warning(text)
 
     def state(self) -> RunState:
         """Return this rank's synchronization state, such as a gradient compressor's residuals."""

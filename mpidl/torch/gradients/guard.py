@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 
 from mpidl.collectives import Group
+from mpidl.comm import objects
 from mpidl.distributed.arrays import TensorBuffer
-from mpidl.errors import NumericsError
-from mpidl.sync.consistency import compare_later, require_identical
+from mpidl.sync.consistency import compare_later, require_identical, tensor_checksum
 from mpidl.torch.gradients.tracking import is_lazy
 
-_MAX_NAMES = 5
 _CAUSE = (
     "forward or the loop changes it from local data (such as Embedding with max_norm, or "
     "data-dependent initialization), its gradient does not come from backward(), or the "
@@ -26,9 +25,16 @@ _REMEDY = (
 )
 
 
-def require_identical_parameters(group: Group, parameters: Mapping[str, Any], when: str) -> None:
-    """Raise NumericsError on all ranks if a parameter differs between them. Collective."""
-    require_identical(group, _as_bytes(parameters), when=when, cause=_CAUSE, remedy=_REMEDY)
+def require_identical_tensors(
+    group: Group,
+    tensors: Mapping[str, Any],
+    *,
+    when: str = "",
+    cause: str = _CAUSE,
+    remedy: str = _REMEDY,
+) -> None:
+    """Raise NumericsError on all ranks if a tensor differs between them. Collective."""
+    require_identical(group, _as_bytes(tensors), when=when, cause=cause, remedy=remedy)
 
 
 def start_comparison(group: Group, tensors: Mapping[str, Any], gpu: Any) -> Callable[[], bool]:
@@ -36,20 +42,11 @@ def start_comparison(group: Group, tensors: Mapping[str, Any], gpu: Any) -> Call
     return compare_later(group, _as_bytes(tensors, gpu).values())
 
 
-def differing_tensors(
-    group: Group, tensors: Mapping[str, Any], ignored: Container[str] = ()
-) -> list[str]:
-    """Return the names of the first few tensors that differ between ranks. Collective."""
-    arrays = _as_bytes({name: tensor for name, tensor in tensors.items() if name not in ignored})
-    names: list[str] = []
-    while len(names) < _MAX_NAMES:
-        try:
-            require_identical(group, arrays)
-            break
-        except NumericsError as error:
-            names.append(error.where)
-            arrays.pop(error.where, None)
-    return names
+def differing_tensors(group: Group, tensors: Mapping[str, Any]) -> list[str]:
+    """Return the names of the tensors that differ between ranks. Collective."""
+    local = {name: tensor_checksum(array) for name, array in _as_bytes(tensors).items()}
+    first, *others = objects.allgather(group.comm, local, dict[str, int])
+    return [name for name in first if any(other.get(name) != first[name] for other in others)]
 
 
 def _as_bytes(tensors: Mapping[str, Any], device: Any = None) -> dict[str, Any]:

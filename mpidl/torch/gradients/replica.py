@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
-from typing import Any
+from typing import Any, Literal, TypeGuard
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
@@ -17,38 +19,43 @@ from torch.optim.optimizer import (
 from mpidl import distributed as dist
 from mpidl.config import SyncConfig
 from mpidl.distributed.groups import world
-from mpidl.log import logger
+from mpidl.errors import ConfigError
 from mpidl.nn.torch.batch_norm import batch_norms
-from mpidl.patches.private import tensor_hooks, tensor_version
+from mpidl.patches import private
 from mpidl.patches.untraced import untraced
 from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.backward import BackwardExchange
 from mpidl.torch.gradients.tracking import optimized_tensors, owner_of
+from mpidl.torch.values import copy_parameters
+
+BufferRule = Literal["mean", "per_rank"]
 
 _replicas: dict[int, ReplicaExchange] = {}  # by the `id` of the module, which the value keeps alive
 _stepping: dict[int, list[ReplicaExchange]] = {}  # by the `id` of an optimizer inside its step
-_unknown_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class ReplicaExchange(BackwardExchange):
     """Keeps the copies of a module identical on all ranks, for `use_all_ranks`.
 
     It averages the gradients, the batch norm statistics, and the loss that an optimizer's closure
-    returns. It also warns if buffers differ between the ranks.
+    returns.
 
     Attributes:
         synchronized: Whether batch norm uses the statistics of all ranks.
+        buffers: What to do with buffers that differ between the ranks; None: raise an error.
         world: The world group in which it was created.
     """
 
     synchronized = True
+    buffers: BufferRule | None = None
 
     def __init__(self, module: Any, settings: SyncConfig) -> None:
         self.world = world()
         super().__init__(module, settings, None)
-        self._differing: set[str] = set()
+        self._local_buffers: set[str] = set()
+        self._averaged_buffers: list[str] = []
         # The `id`s of the optimizers that have stepped since the last backward pass, if any ran.
         self._stepped: set[int] | None = None
 
@@ -65,7 +72,7 @@ class ReplicaExchange(BackwardExchange):
         if not self.synchronized:  # these buffers are meant to differ
             local = {id(buffer) for layer in batch_norms(module) for buffer in layer.buffers()}
             buffers = self.tracked.buffers()
-            self._differing.update(name for name in buffers if id(buffers[name]) in local)
+            self._local_buffers.update(name for name in buffers if id(buffers[name]) in local)
 
     def attach(self, optimizer: Any) -> None:
         """Track an optimizer, and add the methods of Horovod's `DistributedOptimizer` to it."""
@@ -87,6 +94,7 @@ class ReplicaExchange(BackwardExchange):
         if not everything:
             self._stepped = set()
         super().finish(everything=everything)
+        self._average_buffers()
 
     def _is_unaveraged(self, key: int) -> bool:
         return self._stepped is None or key in self._stepped
@@ -99,13 +107,20 @@ class ReplicaExchange(BackwardExchange):
     def prepare_update(self, optimizer: Any) -> None:
         """Average gradients that the loop has assigned without a backward pass. Collective."""
         if self._is_unaveraged(id(optimizer)):
+            tensors = set(map(id, optimized_tensors(optimizer)))
+            self._require_unedited(
+                {name: t for name, t in self.tracked.named.items() if id(t) in tensors},
+                "call optimizer.synchronize() after you assign the gradients, before you edit them",
+            )
             self.finish(everything=True)
-            tensors = [tensor for tensor in optimized_tensors(optimizer) if tensor.grad is not None]
-            if self in map(owner_of, tensors):
-                self.warn(
-                    "an optimizer steps without a new backward(), so its gradients are averaged "
-                    "only in step(); call optimizer.synchronize() before clipping them"
-                )
+
+    def _require_unedited(self, tensors: dict[str, Any], remedy: str) -> None:
+        """Raise if the loop has changed a rank's own gradient in place. Collective."""
+        gradients = {name: t.grad for name, t in tensors.items() if t.grad is not None}
+        is_edited = any(map(private.tensor_version, gradients.values()))
+        if self.context.size > 1 and any(self.context.allgather_object(is_edited, bool)):
+            cause = "the loop has clipped or accumulated its gradient before that was averaged"
+            self.require_identical(gradients, cause, remedy)
 
     def record_update(self, optimizer: Any) -> None:
         """Record that an optimizer has used the gradients of the last backward pass."""
@@ -118,56 +133,70 @@ class ReplicaExchange(BackwardExchange):
         """
         self.attach(optimizer)
         self.tracked.scan()
-        gradients = {name: tensor.grad for name, tensor in self.tracked.new.items()}
-        edited = [name for name, g in gradients.items() if g is not None and tensor_version(g)]
-        if edited:
-            self.warn(
-                f"the loop has clipped or accumulated the gradient of {edited[0]} before it was "
-                "averaged; pass the new optimizer to use_all_ranks before its first backward pass"
-            )
-        if gradients:
+        if self.tracked.new:
+            remedy = "pass the new optimizer to use_all_ranks before its first backward pass"
+            self._require_unedited(self.tracked.new, remedy)
             self.finish(everything=True)
 
     def check_consistency(self) -> None:
-        """Check that parameters match on all ranks; warn about differing buffers and gradient
-        hooks.
-        """
+        """Check that the parameters and buffers are identical on all ranks. Collective."""
         super().check_consistency()
         if self.context.size == 1:
             return
-        self.warn_of_differences(
-            self.tracked.buffers(),
-            "such a buffer is updated from local samples only, and a saved model has rank 0's; "
-            "average the update with mpidl.torch.allreduce",
+        if self.buffers == "mean":
+            differing = guard.differing_tensors(self.group, self._shared_buffers())
+            self._averaged_buffers += differing
+        self.require_identical(
+            self._shared_buffers(),
+            "the module updates this buffer from the samples of one rank",
+            'pass buffers="mean" to use_all_ranks if it is a running mean, or buffers="per_rank" '
+            "to let it differ; or reduce its update with mpidl.torch.allreduce",
         )
-        self._warn_of_hooks()
+
+    def _shared_buffers(self) -> dict[str, Any]:
+        """Return the buffers that must be identical on all ranks without help."""
+        buffers = {} if self.buffers == "per_rank" else self.tracked.buffers()
+        averaged = {name for name in self._averaged_buffers if buffers[name].is_floating_point()}
+        exempt = self._local_buffers | averaged
+        return {name: buffer for name, buffer in buffers.items() if name not in exempt}
+
+    def _average_buffers(self) -> None:
+        buffers = self.tracked.buffers() if self._averaged_buffers else {}
+        for name in self._averaged_buffers:
+            buffers[name].data.copy_(self.reduce_loss(buffers[name]))
 
     def _compared(self) -> dict[str, Any]:
-        buffers = self.tracked.buffers().items()
-        return super()._compared() | {name: b for name, b in buffers if name not in self._differing}
+        return super()._compared() | self._shared_buffers()
 
-    def _check_if_due(self) -> None:
-        super()._check_if_due()
-        if self._were_identical is not None:
-            self._warn_of_hooks()
+    def broadcast_attributes(self) -> None:
+        """Give all ranks rank 0's plain tensors and arrays, such as random features. Collective."""
+        tensors = {
+            f"{prefix}.{name}[{index}]": torch.from_numpy(leaf) if _is_array(leaf) else leaf
+            for prefix, layer in self.tracked.module.named_modules()
+            for name, value in vars(layer).items()
+            if name not in (private.PARAMETERS_KEY, private.BUFFERS_KEY)
+            for index, leaf in enumerate(private.tree_leaves(value))
+            if _is_array(leaf) or (isinstance(leaf, torch.Tensor) and not leaf.requires_grad)
+        }
+        if names := guard.differing_tensors(self.group, tensors):
+            copy_parameters({name: tensors[name] for name in names}, 0, None)
 
-    def _warn_of_hooks(self) -> None:
-        hooked = [name for name, tensor in self.tracked.named.items() if tensor_hooks(tensor)]
-        if hooked:
-            self.warn(
-                f"the gradient hook of {hooked[0]} sees this rank's gradient only, which is exact "
-                "only for a linear hook such as a mask; edit .grad after backward() instead"
-            )
 
-    def warn_of_differences(self, tensors: dict[str, Any], explanation: str) -> None:
-        """Warn once of each tensor that differs between ranks. Collective."""
-        if names := guard.differing_tensors(self.group, tensors, self._differing):
-            self._differing.update(names)
-            self.warn(f"the ranks have different values of {', '.join(names)}: {explanation}")
+def _is_array(value: object) -> TypeGuard[NDArray[Any]]:
+    """Return whether a value is a NumPy array that a tensor can write to."""
+    if type(value) is not np.ndarray:
+        return False
+    is_plain = value.flags.writeable and value.dtype.isnative and min(value.strides, default=0) >= 0
+    return is_plain and value.dtype.char in "?bBhilqefdFD"
 
 
 def replicate(
-    module: Any, optimizer: Any, settings: SyncConfig, *, synchronized: bool = True
+    module: Any,
+    optimizer: Any,
+    settings: SyncConfig,
+    *,
+    synchronized: bool = True,
+    buffers: BufferRule | None = None,
 ) -> ReplicaExchange:
     """Start synchronizing a module, or reuse its existing `ReplicaExchange`. Collective."""
     exchange = _replicas.get(id(module))
@@ -177,20 +206,42 @@ def replicate(
     if exchange is None or exchange.settings != settings:
         exchange = _replicas[id(module)] = ReplicaExchange(module, settings)
     exchange.synchronized = synchronized
+    exchange.buffers = buffers or exchange.buffers
     exchange.attach(optimizer)
     exchange.start()
     exchange.allow_join()
     _install_step_hooks()
-    attributes = {
-        f"{prefix}.{name}".lstrip("."): value
-        for prefix, layer in module.named_modules()
-        for name, value in vars(layer).items()
-        if isinstance(value, torch.Tensor) and not value.requires_grad
-    }
-    exchange.warn_of_differences(
-        attributes, "plain tensor attributes are not broadcast; use register_buffer"
-    )
+    if dist.size() > 1:
+        exchange.broadcast_attributes()
     return exchange
+
+
+def find_hooked_parameters() -> list[torch.Tensor]:
+    """Return the replicated parameters that have a hook of `Tensor.register_hook`."""
+    hooked: list[torch.Tensor] = []
+    for exchange in _replicas.values():
+        if exchange.world is world():
+            hooked += filter(private.tensor_hooks, exchange.tracked.named.values())
+    return hooked
+
+
+@contextmanager
+def run_hooks_afterwards(parameter: torch.Tensor) -> Iterator[None]:
+    """Give a parameter's hooks the averaged gradient of the backward pass in a `with` block."""
+    hooks = private.tensor_hooks(parameter)
+    suspended = dict(hooks)
+    hooks.clear()
+    accumulated, parameter.grad = parameter.grad, None
+    try:
+        yield
+    finally:
+        hooks.update(suspended)
+        gradient, parameter.grad = parameter.grad, accumulated
+    if gradient is not None:
+        for hook in suspended.values():
+            result = hook(gradient)
+            gradient = gradient if result is None else result
+        parameter.grad = gradient if accumulated is None else accumulated + gradient
 
 
 @cache
@@ -205,7 +256,7 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     exchanges = [owner for owner in owners if isinstance(owner, ReplicaExchange)]
     if not exchanges:
         if list(owners) == [None] and batch_weights.in_loop:
-            _warn_of_unknown(optimizer)
+            _reject_unknown(optimizer)
         return None
     if None in owners or not hasattr(optimizer, "skip_synchronize"):
         exchanges[0].adopt(optimizer)
@@ -237,17 +288,27 @@ def _evaluate(closure: Callable[[], Any], optimizer: Any, exchanges: list[Replic
     for exchange in exchanges:
         exchange.prepare_update(optimizer)
         exchange.record_update(optimizer)
-    return exchanges[0].reduce_loss(loss)
+    scale = batch_weights.loss_scale
+    if scale is None and isinstance(optimizer, torch.optim.LBFGS):
+        raise ConfigError(
+            "LBFGS needs the loss of the global batch, which cannot be computed from the ranks' "
+            "losses, because these mix sums, penalties or means with different counts",
+            where="use_all_ranks",
+            remedy="compute the loss from mpidl.collectives.all_gather_batch of the outputs and "
+            "targets",
+            agreed=True,
+        )
+    return exchanges[0].reduce_loss(loss, 1.0 if scale is None else scale)
 
 
-def _warn_of_unknown(optimizer: Any) -> None:
-    """Warn about an optimizer whose parameters belong to no module passed to `use_all_ranks`."""
-    name = type(optimizer).__name__
-    if optimizer not in _unknown_optimizers and dist.size() > 1 and dist.rank() == 0:
-        _unknown_optimizers.add(optimizer)
-        if any(isinstance(tensor, torch.nn.Parameter) for tensor in optimized_tensors(optimizer)):
-            logger.warning(
-                f"an optimizer ({name}) updates parameters that use_all_ranks was not given, so "
-                "each rank trains its own copy; also call use_all_ranks for their module and this "
-                "optimizer"
-            )
+def _reject_unknown(optimizer: Any) -> None:
+    """Raise if an optimizer trains parameters of no module that was passed to `use_all_ranks`."""
+    tensors = optimized_tensors(optimizer)
+    if dist.size() > 1 and any(isinstance(tensor, torch.nn.Parameter) for tensor in tensors):
+        raise ConfigError(
+            f"an optimizer ({type(optimizer).__name__}) updates parameters that use_all_ranks was "
+            "not given, so each rank would train its own copy",
+            where="use_all_ranks",
+            remedy="also call use_all_ranks for their module and this optimizer; values that "
+            "belong to one rank's samples must be plain tensors, not Parameters",
+        )

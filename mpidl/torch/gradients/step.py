@@ -40,6 +40,11 @@ class StepExchange(GradientExchange):
         super().__init__(*args, **options)
         self._arrivals: Counter[int] = Counter()
 
+    @property
+    def is_repeatable(self) -> bool:
+        """Return whether a second all-reduce would leave the gradients as they are."""
+        return self.average and not self.is_compressed
+
     def on_gradient(self, tensor: Any) -> None:
         """Start sending a gradient if this is the last backward pass of the step."""
         if not self.began:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from mpidl.collectives.overwrites import watch_overwritten
+from mpidl.collectives.buffers import mark_overwritten
 from mpidl.comm.transport import follow
 from mpidl.distributed import Handle, ProcessGroup
 from mpidl.distributed.groups import resolve_group
@@ -95,7 +95,7 @@ def _detached(kind: str, tensors: Sequence[Any], *, in_place: bool = False) -> l
             remedy="make one call for each type of device",
         )
     for tensor in tensors if in_place else ():
-        watch_overwritten(tensor, f"{kind}_")
+        mark_overwritten(tensor)
     return [tensor.detach() for tensor in tensors]
 
 

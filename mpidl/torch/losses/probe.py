@@ -60,11 +60,13 @@ class TermProbe(NamedTuple):
     Attributes:
         pairs: If the term has a matrix of all pairs of samples, the checksum of its size and of
             the targets in it; else 0. The targets have no gradient that would show the coupling.
+        has_local_norm: Whether the loss has a batch norm with the statistics of this rank.
     """
 
     fingerprint: Fingerprint
     outputs: list[OutputProbe]
     pairs: int
+    has_local_norm: bool = False
 
 
 def _is_local(fingerprints: Iterable[Fingerprint]) -> bool:
@@ -108,6 +110,16 @@ def probe_term(term: LossTerm, samples: int, batch: Container[int], like: Tensor
         for index, edge in enumerate(edges)
     ]
     return TermProbe(fingerprint, outputs, _hash_pairs(nodes, samples))
+
+
+def has_local_norm(roots: list[Node]) -> bool:
+    """Return whether a graph has PyTorch's own batch norm in training mode."""
+    # Instance norm and weight standardization use that operation on a batch of one.
+    return any(
+        private.saved_argument(node, "training") and private.output_shape(node, 0)[:1] > (1,)
+        for node in walk_graph(roots)
+        if "BatchNorm" in node.name()
+    )
 
 
 def _walk_local(start: Node) -> Iterator[Node]:

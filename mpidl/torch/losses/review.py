@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import cache, partial, wraps
-from typing import Any, get_args
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,8 +24,9 @@ from mpidl.patches.replace import BACKWARD
 from mpidl.patches.untraced import untraced
 from mpidl.sync.consistency import is_check_due
 from mpidl.torch.batches.weights import batch_weights
+from mpidl.torch.gradients.replica import find_hooked_parameters, run_hooks_afterwards
 from mpidl.torch.gradients.tracking import owner_of
-from mpidl.torch.losses.probe import TermProbe, is_coupled, probe_term
+from mpidl.torch.losses.probe import TermProbe, has_local_norm, is_coupled, probe_term
 from mpidl.torch.losses.scales import (
     LossDeclaration,
     RankTerm,
@@ -46,14 +47,12 @@ class LossReview:
 
     Attributes:
         current: The review of the latest loader of `use_all_ranks`.
-        value_scale: The factor of this rank's latest loss in the weighted average that gives the
-            loss of the global batch; None if its terms need different factors.
     """
 
     current: LossReview | None = None
 
     def __init__(self) -> None:
-        self.value_scale: float | None = 1.0
+        self._is_synchronized = True
         self._scaler = TermScaler()
         self._passes = 0
         # Both have the signatures of a loss and of its term. A penalty also has a fixed shape.
@@ -62,21 +61,17 @@ class LossReview:
         # The latest loss that was equal on all ranks, its digest, and its scales
         self._repeated: tuple[LossSummary, int, dict[int, Scale]] | None = None
 
-    def declare(self, declaration: LossDeclaration) -> None:
-        """Set the meaning of the terms that their graph leaves open."""
-        if declaration not in get_args(LossDeclaration):
-            raise ConfigError(
-                f'loss must be "mean", "sum" or "per_rank", but is {declaration!r}',
-                where="use_all_ranks",
-                remedy="omit it, unless an error asks for it",
-                agreed=True,
-            )
-        self._scaler.declaration = declaration
+    def declare(self, declaration: LossDeclaration | None, *, synchronized: bool) -> None:
+        """Add the arguments `loss` and `synchronized` of a call of `use_all_ranks`."""
+        self._scaler.declaration = declaration or self._scaler.declaration
+        self._is_synchronized &= synchronized
         self._repeated = None
 
     def activate(self) -> None:
         """Review the backward passes from now on."""
         LossReview.current = self
+        batch_weights.loss_scale = 1.0
+        self._repeated = None
         if dist.size() > 1:
             _wrap_backward()
 
@@ -146,13 +141,22 @@ class LossReview:
         for loss, by_position in zip(losses, scales, strict=True):
             _check_products(loss, by_position)
         has_penalty = any(map(is_penalty, terms))
-        self.value_scale = _scale_value(losses, scales, has_penalty=has_penalty)
+        batch_weights.loss_scale = _scale_value(losses, scales, has_penalty=has_penalty)
         return {key: s for key, s in scales[dist.rank()].items() if abs(s - 1).max() > 1e-14}
 
     def _examine(
         self, terms: list[RankTerm], probes: list[list[TermProbe]], structures: list[int]
     ) -> None:
         """Record which terms are penalties, and raise if another one couples samples."""
+        if self._is_synchronized and any(probe.has_local_norm for each in probes for probe in each):
+            raise ConfigError(
+                "a batch norm uses the statistics of one rank, because it is called in a way that "
+                "cannot be synchronized",
+                where="use_all_ranks",
+                remedy="call it as a layer or as torch.nn.functional.batch_norm, within the "
+                "module; or pass synchronized=False to use_all_ranks",
+                agreed=True,
+            )
         prints = [{probe.fingerprint for probe in of_rank} for of_rank in probes]
         by_key: dict[tuple[str, int], list[TermProbe]] = {}
         seen: dict[tuple[int, str], int] = {}
@@ -175,7 +179,9 @@ def _probe_terms(terms: list[LossTerm], samples: int, loss: Tensor) -> list[Term
     leaves = private.tree_leaves(batch_weights.batch)
     tensors = [leaf for leaf in leaves if type(leaf) is Tensor and leaf.layout == torch.strided]
     addresses = {tensor.untyped_storage().data_ptr() for tensor in tensors}
-    return [probe_term(term, samples, addresses, loss) for term in terms]
+    probes = [probe_term(term, samples, addresses, loss) for term in terms]
+    is_local = has_local_norm([term.node for term in terms])
+    return [probe._replace(has_local_norm=is_local) for probe in probes]
 
 
 def _check_products(loss: LossSummary, scales: dict[int, Scale]) -> None:
@@ -237,8 +243,6 @@ def _reaches_shared(roots: list[Node]) -> bool:
 
 def _find_losses(tensors: object, inputs: object) -> list[Tensor]:
     """Return the roots of a backward pass if they are scalars and all ranks take part; else []."""
-    if private.graph_task_id() != -1 or not dist.is_initialized() or dist.size() == 1:
-        return []
     roots = list(tensors) if isinstance(tensors, list | tuple) else [tensors]
     if not all(isinstance(r, Tensor) and r.grad_fn is not None and r.numel() == 1 for r in roots):
         return []
@@ -255,11 +259,15 @@ def _wrap_backward() -> None:
     @wraps(original)
     def backward(tensors: Any, *args: Any, **options: Any) -> None:
         review = LossReview.current
-        losses = _find_losses(tensors, options.get("inputs"))
-        if review is None or not losses:
-            return original(tensors, *args, **options)  # type: ignore[no-any-return]
+        is_outermost = private.graph_task_id() == -1
+        if review is None or not (is_outermost and dist.is_initialized() and dist.size() > 1):
+            original(tensors, *args, **options)
+            return
         with ExitStack() as hooks:
-            review.prepare(losses, hooks)
-            return original(tensors, *args, **options)  # type: ignore[no-any-return]
+            if losses := _find_losses(tensors, options.get("inputs")):
+                review.prepare(losses, hooks)
+            for parameter in find_hooked_parameters():
+                hooks.enter_context(run_hooks_afterwards(parameter))
+            original(tensors, *args, **options)
 
     BACKWARD.replace_permanently(untraced(backward))

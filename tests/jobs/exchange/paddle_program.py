@@ -6,7 +6,6 @@ Importing Paddle takes seconds, so one job runs all cases. The first failure end
 import inspect
 import sys
 from contextlib import nullcontext
-from unittest.mock import patch
 
 import numpy as np
 import paddle
@@ -16,8 +15,7 @@ from paddle.distributed.fleet.utils import recompute
 import mpidl.distributed as dist
 from mpidl import fleet
 from mpidl.distributed.paddle import calls
-from mpidl.errors import ConfigError, MpidlError
-from mpidl.log import logger
+from mpidl.errors import CollectiveError, ConfigError, MpidlError, NumericsError
 from tests.support.collectives.paddle_calls import REDUCTIONS, check_paddle_calls
 from tests.support.raising import raises
 
@@ -147,18 +145,15 @@ def check_replicas():
     model = fleet.distributed_model(net)
     assert net.offset.tolist() == dist.broadcast_object(net.offset.tolist())
     net.norm(paddle.rand([4, 2]))  # its statistics now differ, which is no fault
-    with patch.object(logger, "warning") as warning:
-        for step in range(3):
-            model.scale_loss(loss_of(model, paddle.to_tensor(BATCHES[0]))).backward()
-            model.apply_collective_grads()
-            assert warning.call_count == (step > 0 and fleet.is_first_worker())
-            net.last.bias.set_value(paddle.rand([1]))
-    with patch.object(logger, "warning") as warning:
-        fleet.DataParallel(Net(), comm_buffer_size=5)
-        strategy = fleet.DistributedStrategy()
-        strategy.nccl_comm_num = 2
-        fleet.init(strategy=strategy)
-    assert warning.call_count == 2 * fleet.is_first_worker()
+    model.scale_loss(loss_of(model, paddle.to_tensor(BATCHES[0]))).backward()
+    model.apply_collective_grads()
+    net.last.bias.set_value(paddle.rand([1]))
+    with raises(NumericsError, match="last.bias"):
+        loss_of(model, paddle.to_tensor(BATCHES[0])).backward()
+    fleet.DataParallel(Net(), comm_buffer_size=5)
+    strategy = fleet.DistributedStrategy()
+    strategy.nccl_comm_num = 2
+    fleet.init(strategy=strategy)
 
 
 def check_mixed_precision():
@@ -227,9 +222,9 @@ def check_bad_models():
     model = Net()
     optimizer = paddle.optimizer.SGD(parameters=[{"params": model.parameters()}])
     fleet.distributed_optimizer(optimizer)
-    with patch.object(logger, "warning") as warning:
+    model.last.bias.set_value(paddle.full([1], float(dist.rank())))
+    with raises(NumericsError, match="distributed_model"):
         loss_of(model, x).backward()
-    assert warning.called == fleet.is_first_worker()
     paddle.enable_static()
     with raises(ConfigError, match="static"):
         fleet.distributed_optimizer(optimizer)
@@ -255,10 +250,9 @@ def check_collectives():
     assert x.item() == dist.rank()
     group = dist.new_group(everyone[1:])
     assert dist.all_reduce(x, group=group) is (x if dist.rank() else None)
-    if dist.size() > 2:
-        with patch.object(logger, "warning") as warning:
+    if dist.size() > 2 and group.is_member():
+        with raises(CollectiveError, match="src="):
             dist.broadcast(x, 1, group=group)
-        assert warning.called == group.is_member()
 
 
 if __name__ == "__main__":

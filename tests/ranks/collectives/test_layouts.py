@@ -115,3 +115,22 @@ def test_rows_must_match(context):
 def test_a_generator_of_rounds_needs_the_array_itself(context):
     with raises(CollectiveError, match="generator"):
         collectives.run_rounds(iter(()), np.ones(4)[::2], comm=context, what="halo")
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "native"])
+def test_unaligned_arrays_are_reduced(algorithm, context):
+    values = np.frombuffer(bytearray(808), np.float64, count=100, offset=4)
+    for _ in range(2):  # the second call may take a shortcut
+        values[:] = context.rank + 1
+        collectives.all_reduce(values, comm=context, algorithm=algorithm)
+        assert (values == sum(range(context.size + 1))).all()
+    values[:] = context.rank
+    collectives.broadcast(values, comm=context, root=context.size - 1)
+    assert (values == context.size - 1).all()
+
+
+def test_empty_arrays_of_long_and_long_long_are_reduced(context):
+    for length in (2, 0, 2):
+        counts = np.ones(length, np.longlong if context.rank else np.int64)
+        collectives.all_reduce(counts, comm=context)
+        assert counts.tolist() == [context.size] * length

@@ -15,8 +15,8 @@ from tests.ranks.differential.recipes import Recipe
 
 TOLERANCE = 1e-5  # relative to the largest element of a tensor
 SMALLEST_SCALE = 0.1  # for tensors whose elements cancel to almost zero
-# These may get a warning: mpidl cannot know that a hook is linear, or that a norm stays frozen.
-SUSPECTED = ("gradient hook", "frozen batch norm")
+# These may get a warning: mpidl cannot know that a norm stays frozen.
+SUSPECTED = ("frozen batch norm",)
 VERDICTS = ("equal", "warned", "rejected", "crashed", "silently different")
 
 

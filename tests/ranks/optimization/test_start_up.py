@@ -1,9 +1,12 @@
 """The choice of `train.micro_batches`, the trial of last batches, and failing evaluations."""
 
 import json
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
+
+from mpidl.errors import MpidlError
 
 pytest.importorskip("torch")
 
@@ -137,8 +140,6 @@ def test_resume_repeats_a_failed_evaluation(context, shared_path, sync):
 @pytest.mark.ci
 @pytest.mark.environments("host")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_a_module_whose_only_batch_norm_is_scripted_warns(context, shared_path, monkeypatch):
-    warnings = []
-    monkeypatch.setattr("mpidl.nn.torch.batch_norm.warn_once", warnings.append)
-    Job(context, shared_path, "Scripted", train={"micro_batches": 1}).train(steps=1)
-    assert ("TorchScript" in str(warnings)) == (context.size > 1)
+def test_a_module_whose_only_batch_norm_is_scripted_is_rejected(context, shared_path):
+    with pytest.raises(MpidlError, match="TorchScript") if context.size > 1 else nullcontext():
+        Job(context, shared_path, "Scripted", train={"micro_batches": 1}).train(steps=1)

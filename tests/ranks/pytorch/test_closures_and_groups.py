@@ -54,11 +54,8 @@ def fit(op=None, *, synchronizes=False, skips=False, reduces_loss=False):
 @pytest.mark.parametrize("op", [hvd.Sum, hvd.Average])
 @pytest.mark.parametrize("skips", [False, True])
 @pytest.mark.parametrize("synchronizes", [False, True])
-def test_a_closure_is_reduced_once_or_warns(op, synchronizes, skips, logged):
-    is_right = torch.allclose(fit(op, synchronizes=synchronizes, skips=skips), fit(), atol=1e-9)
-    is_repeated = op == hvd.Sum and synchronizes and not skips
-    assert is_right != is_repeated
-    assert logged("what to do") == logged("skip_synchronize") == is_repeated
+def test_a_closure_is_reduced_once(op, synchronizes, skips, logged):
+    assert torch.allclose(fit(op, synchronizes=synchronizes, skips=skips), fit(), atol=1e-9)
     assert logged("are summed over 3 ranks") == (op == hvd.Sum)
 
 
@@ -77,10 +74,20 @@ def test_synchronizing_before_a_closure_does_not_cover_its_gradients():
     assert weight.item() == -(hvd.size() - 1) / 2
 
 
-@pytest.mark.parametrize("op", [hvd.Sum, hvd.Average])
-def test_a_loss_that_is_summed_twice_gets_a_warning(op, logged):
-    fit(op, reduces_loss=True)
-    assert logged("same loss on all ranks") == (op == hvd.Sum)
+def test_a_loss_must_not_be_summed_twice(logged):
+    assert torch.allclose(fit(hvd.Average, reduces_loss=True), fit(), atol=1e-9)
+    with raises(ConfigError, match="same loss"):
+        fit(hvd.Sum, reduces_loss=True)
+
+
+def test_a_step_after_synchronize_does_not_sum_again(logged):
+    weight = torch.nn.Parameter(torch.zeros(1))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), op=hvd.Sum)
+    weight.sum().backward()
+    optimizer.synchronize()
+    with pytest.warns(UserWarning, match="skip_synchronize"):
+        optimizer.step()
+    assert weight.item() == -hvd.size()
 
 
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))])
@@ -121,13 +128,15 @@ DIVISIONS = {
 
 @pytest.mark.parametrize("division", DIVISIONS)
 @pytest.mark.parametrize("synchronized", [False, True])
-def test_ghost_batch_norm_gets_a_warning(division, synchronized, logged):
+def test_ghost_batch_norm_is_rejected(division, synchronized, logged):
     torch.manual_seed(0)
     net = Groups(DIVISIONS[division])
     sgd = torch.optim.SGD(net.parameters(), 0.1)
     loader = torch.utils.data.DataLoader(torch.randn(48, 2), batch_size=24)
-    for x in hvd.use_all_ranks(net, sgd, loader, quiet=False, synchronized=synchronized):
-        net(x).exp().mean().backward()
-        sgd.step()
-    assert logged("batch norm 'inner' joins the samples of 3 ranks") == synchronized
-    assert logged("synchronized=False") == (synchronized and division in ("split", "chunk"))
+    loader = hvd.use_all_ranks(net, sgd, loader, quiet=False, synchronized=synchronized)
+    is_ghost = synchronized and division in ("split", "chunk")
+    with raises(ConfigError, match="synchronized=False") if is_ghost else nullcontext():
+        for x in loader:
+            net(x).exp().mean().backward()
+            sgd.step()
+    assert logged("'inner' joins the samples of 3 ranks") == (synchronized and not is_ghost)

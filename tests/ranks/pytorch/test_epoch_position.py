@@ -114,12 +114,11 @@ def test_passes_with_the_same_seed_have_the_same_noise(share):
     assert [passes.index(samples) for samples in passes] == [0, 1, 2, 0, 1]
 
 
-def test_a_validation_seed_does_not_freeze_the_augmentation_of_training(capfd):
+def test_a_validation_seed_does_not_freeze_the_augmentation_of_training():
     training = for_training(DataLoader(Augmented(), 6))
     first, second = (hvd.share_batches(DataLoader(Augmented(), 6)) for _ in range(2))
     before, after = ([read(first, 7), read(second), read(training)] for _ in range(2))
     assert before[:2] == after[:2] and before[2] != after[2]
-    assert hvd.rank() or "torch.manual_seed" in capfd.readouterr().err
 
 
 def test_a_subclass_with_a_state_keeps_its_preprocessing():

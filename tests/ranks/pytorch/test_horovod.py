@@ -540,16 +540,9 @@ class Rounding(hvd.Compression.none):
     compress = staticmethod(lambda tensor: (tensor.round(), None))
 
 
-@pytest.mark.parametrize(
-    ("options", "ignored"),
-    [
-        ({"compression": Rounding}, "Rounding"),
-        ({"num_groups": 2}, "num_groups"),
-        ({"compression": hvd.Compression.fp16, "op": hvd.Adasum}, "compression"),
-        ({"compression": hvd.Compression.fp16, "gradient_predivide_factor": 1.0}, ""),
-    ],
-)
-def test_ignored_arguments_get_one_warning(options, ignored, messages):
-    hvd.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)]), **options)
-    text = messages()
-    assert ignored in text and text.count("ignore") == bool(ignored)
+def test_tuning_options_are_accepted_and_a_custom_compressor_is_rejected(messages):
+    optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
+    with pytest.raises(ValueError, match="Rounding"):
+        hvd.DistributedOptimizer(optimizer, compression=Rounding)
+    hvd.DistributedOptimizer(optimizer, num_groups=2, gradient_predivide_factor=2.0)
+    assert not messages()

@@ -7,7 +7,7 @@ import random
 import numpy as np
 import pytest
 
-from mpidl.errors import NumericsError
+from mpidl.errors import MpidlError, NumericsError
 from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
@@ -334,66 +334,127 @@ def test_the_guard_names_a_parameter_that_forward_changes(share):
         epoch(model, optimizer, loader)
 
 
-def local_running_mean():
+def running_mean(share):
     model = mlp()
-    model.register_buffer("center", torch.zeros(()))
-    model.register_forward_pre_hook(lambda layer, x: setattr(layer, "center", x[0].mean()))
-    epoch(*shared(on_all_ranks(), model))
+    model.register_buffer("center", torch.zeros((), dtype=torch.float64))
+
+    def update(layer, inputs):
+        layer.center = 0.9 * layer.center + 0.1 * inputs[0].mean()
+
+    model.register_forward_pre_hook(update)
+    epoch(*shared(share, model, batches(14, 7)))
+    return model
 
 
-def cached_uneven_batches():
-    model, optimizer, loader = shared(on_all_ranks(), mlp(), batches(7))
-    epoch(model, optimizer, list(loader))
+def clamping_hook(share):
+    model, optimizer, loader = shared(share, mlp(), batches(14, 7))
+    model[0].weight.register_hook(lambda gradient: gradient.clamp(-0.02, 0.02))
+    for x, y in loader:
+        mse_loss(model(x), y).backward()  # accumulates
+        optimizer.step()
+    return model
 
 
-def first_uneven_batch():
-    model, optimizer, loader = shared(on_all_ranks(), mlp(), batches(7, 7))
-    epoch(model, optimizer, [next(iter(loader))])
+def random_attributes(share):
+    model = mlp()
+    model.features = [torch.randn(4, dtype=torch.float64) + hvd.rank() * (share is SHARE)]
+    model.offset = np.full(4, 0.5 + hvd.rank() * (share is SHARE))
+    _, optimizer, loader = shared(share, model)
+    epoch(lambda x: model(x * model.features[0] + x.new_tensor(model.offset)), optimizer, loader)
+    return model
 
 
-def one_pass(loss):
-    model, _, _ = shared(on_all_ranks(), mlp())
-    loss(model(torch.ones(2, 4).double()), torch.tensor([0, 1])).backward()
+def line_search_of_a_sum(share, penalty=lambda model: 0):
+    model, _, loader = shared(share, mlp(), batches(7, 7))
+    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=3, line_search_fn="strong_wolfe")
+    for x, y in loader:
+
+        def closure(x=x, y=y):
+            optimizer.zero_grad()
+            loss = mse_loss(model(x), y, reduction="sum") + penalty(model)
+            loss.backward()
+            return loss
+
+        optimizer.step(closure)
+    return model
 
 
-def masked_targets():
-    samples = [{"labels": torch.tensor([1, -100])}] * 12
-    list(shared(on_all_ranks(), mlp(), DataLoader(samples, 6))[2])
+def uneven_batches(share):
+    loop = shared(share, mlp(), batches(8, 7))
+    epoch(*loop)
+    return loop[0]
+
+
+SHARE = on_all_ranks()
+
+
+@pytest.mark.parametrize(
+    ("loop", "share"),
+    [
+        (running_mean, on_all_ranks(buffers="mean")),
+        (uneven_batches, like_horovod()),
+        *((loop, SHARE) for loop in (clamping_hook, random_attributes, assigned_gradients)),
+        (line_search_of_a_sum, SHARE),
+    ],
+    ids=lambda function: function.__name__,
+)
+def test_further_patterns_equal_one_process(loop, share, capsys):
+    assert_like_one_process(loop, share)
+    assert "warning" not in capsys.readouterr().err
+
+
+def clipped_assigned_gradients():
+    model, optimizer, loader = shared(SHARE, mlp())
+    x, y = next(iter(loader))
+    (model[0].weight.grad,) = torch.autograd.grad(mse_loss(model(x), y), model[0].weight)
+    nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+    optimizer.step()
 
 
 def unknown_optimizer():
-    model, _, loader = shared(on_all_ranks(), mlp())
+    model, _, loader = shared(SHARE, mlp())
     head = nn.Linear(4, 4).double()
     epoch(lambda x: head(model(x)), adamw(head.parameters()), loader)
+
+
+def late_random_parameter():
+    model, _, loader = shared(SHARE, mlp())
+    scale = nn.Parameter(torch.rand(4, dtype=torch.float64))
+    epoch(lambda x: model(x) * scale, adamw([*model.parameters(), scale]), loader)
+
+
+def native_batch_norm():
+    model, optimizer, loader = shared(SHARE, mlp())
+    options = None, None, None, None, True, 0.1, 1e-5
+    epoch(lambda x: torch.native_batch_norm(model(x), *options)[0], optimizer, loader)
+
+
+def cached_uneven_batches():
+    model, optimizer, loader = shared(like_horovod(), mlp(), batches(7))
+    epoch(model, optimizer, list(loader))
+
+
+def share_subsets(wrap):
+    hvd.share_batches(DataLoader(wrap(Subset(range(9), [hvd.rank()]))))
 
 
 @pytest.mark.parametrize(
     ("loop", "word"),
     [
-        (local_running_mean, "center"),
-        (cached_uneven_batches, "cached"),
-        (first_uneven_batch, "inside a for loop"),
+        (lambda: running_mean(SHARE), "buffers="),
+        (clipped_assigned_gradients, "synchronize"),
         (unknown_optimizer, "AdamW"),
-        (masked_targets, "-100"),
-        (lambda: assert_like_one_process(assigned_gradients, on_all_ranks()), "synchronize"),
-        (lambda: one_pass(nn.CrossEntropyLoss(reduction="sum")), "mpidl.torch.size"),
-        (lambda: one_pass(lambda y, _: -y.sum() - y.exp().sum()), "mpidl.torch.size"),
-        (lambda: one_pass(lambda y, _: torch.trace(y @ y.T)), "mpidl.torch.size"),
-        (lambda: one_pass(nn.CrossEntropyLoss(torch.ones(4).double())), "ignore_index"),
-        (lambda: one_pass(nn.CrossEntropyLoss(ignore_index=0)), "ignore_index"),
-        (lambda: epoch(*shared(like_horovod(), mlp(), batches(7))), "divisible"),
-        (lambda: hvd.share_batches(DataLoader(Subset(range(9), [hvd.rank()]))), "Subset"),
+        (late_random_parameter, "broadcast_parameters"),
+        (native_batch_norm, "synchronized=False"),
+        (cached_uneven_batches, "cached"),
+        (lambda: line_search_of_a_sum(SHARE, lambda model: model[0].bias.square().sum()), "LBFGS"),
+        (lambda: share_subsets(lambda subset: subset), "Subset"),
+        (lambda: share_subsets(lambda subset: Subset(range(1), [0]) + subset), "Subset"),
     ],
 )
-def test_inexact_loops_get_one_warning(loop, word, capsys):
-    loop()
-    assert capsys.readouterr().err.count(word) == (hvd.rank() == 0)
-
-
-def test_a_plain_cross_entropy_gets_no_warning(capsys):
-    one_pass(nn.CrossEntropyLoss())
-    one_pass(lambda y, _: y.mean() + torch.ones(3, requires_grad=True).sum())
-    assert not capsys.readouterr().err
+def test_inexact_loops_stop_on_all_ranks(loop, word):
+    with raises(MpidlError, match=word):
+        loop()
 
 
 def test_replicated_objects_can_be_copied_and_saved():
@@ -413,18 +474,3 @@ def test_ranks_join_after_use_all_ranks():
     epoch(model, optimizer, batches(6 + 12 * hvd.rank()))
     assert hvd.join() == hvd.size() - 1
     assert torch.equal(hvd.broadcast(model[0].weight.detach(), 0), model[0].weight)
-
-
-def test_the_remedy_for_ignored_targets_gives_the_global_mean(capsys):
-    torch.manual_seed(0)
-    x, y = torch.randn(2 * hvd.size(), 3), torch.arange(2 * hvd.size()) % 2
-    y[-1] = -1
-    model = nn.Linear(3, 2)
-    (expected,) = torch.autograd.grad(nn.CrossEntropyLoss(ignore_index=-1)(model(x), y), model.bias)
-    loader = DataLoader(list(zip(x, y, strict=True)), len(y))
-    for inputs, targets in hvd.use_all_ranks(model, torch.optim.SGD(model.parameters()), loader):
-        total = nn.CrossEntropyLoss(ignore_index=-1, reduction="sum")(model(inputs), targets)
-        weights = targets != -1
-        (total / hvd.allreduce(weights.sum().float())).backward()
-    torch.testing.assert_close(model.bias.grad, expected)
-    assert not capsys.readouterr().err

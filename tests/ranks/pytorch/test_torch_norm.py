@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from mpidl import distributed as dist
+from mpidl.errors import ConfigError
 from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
@@ -224,7 +225,7 @@ def test_copies_exports_and_other_modules_use_no_collective(reduction):
     assert not calls
 
 
-def test_in_lockstep_copies_are_synchronized_and_other_layers_are_named(reduction, capfd):
+def test_in_lockstep_copies_are_synchronized_and_other_layers_are_rejected(reduction):
     class Foreign(nn.BatchNorm1d):
         pass
 
@@ -232,26 +233,21 @@ def test_in_lockstep_copies_are_synchronized_and_other_layers_are_named(reductio
     synchronize_batch_norm(module, reduction)
     reduction.lockstep = True
     actual = copy.deepcopy(module)(x[local_rows(1)])
-    torch.testing.assert_close(actual, Foreign(3)(x)[local_rows(1)])
+    with raises(ConfigError, match="Foreign"):
+        Foreign(3)(x)
     reduction.lockstep = False
-    assert "Foreign" in capfd.readouterr().err
+    torch.testing.assert_close(actual, Foreign(3)(x)[local_rows(1)])
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_scripted_batch_norm_gets_a_warning(reduction, capfd):
-    synchronize_batch_norm(Net(torch.jit.script(nn.BatchNorm1d(3))), reduction)
-    assert "TorchScript" in capfd.readouterr().err
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_fixed_statistics_in_torchscript_get_no_warning(reduction, monkeypatch):
-    warnings = []
-    monkeypatch.setattr("mpidl.nn.torch.batch_norm.warn_once", warnings.append)
+def test_scripted_batch_norm_is_rejected_unless_its_statistics_are_fixed(reduction):
+    with raises(ConfigError, match="TorchScript"):
+        synchronize_batch_norm(Net(torch.jit.script(nn.BatchNorm1d(3))), reduction)
     traced = torch.jit.trace(nn.BatchNorm1d(3).eval(), torch.ones(2, 3))
     frozen = torch.jit.freeze(traced)
     container = torch.jit.script(nn.ModuleList([nn.ReLU()]))
-    synchronize_batch_norm(nn.ModuleList([traced.train(), frozen, container]), reduction)
-    assert not warnings
+    parent = torch.jit.script(nn.Sequential(nn.BatchNorm1d(3).eval()))
+    synchronize_batch_norm(nn.ModuleList([traced.train(), frozen, container, parent]), reduction)
 
 
 def test_functional_calls_are_recorded():

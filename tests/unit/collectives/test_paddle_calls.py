@@ -116,14 +116,17 @@ def test_a_call_that_is_valid_for_mpidl_keeps_its_meaning(
     name, args, options, meaning, monkeypatch
 ):
     def function(array=None, root=0, op="sum", *, group=None):
-        return "ambiguous" if warnings else "mpidl"
+        return "mpidl"
 
-    warnings = []
     function.__name__ = name
     monkeypatch.setitem(sys.modules, "paddle", SimpleNamespace())
     monkeypatch.setattr(calls, "call_as_paddle", lambda *arguments: "paddle")
-    monkeypatch.setattr(spelling, "_warn_of_group_rank", warnings.append)
-    assert spelling.with_paddle_arguments(function)(*args, **options) == meaning
+    call = spelling.with_paddle_arguments(function)
+    if meaning == "ambiguous":
+        with raises(CollectiveError, match="src="):
+            call(*args, **options)
+    else:
+        assert call(*args, **options) == meaning
 
 
 def test_a_barrier_waits_for_its_group_and_only_unfinished_tasks_are_kept():

@@ -118,11 +118,25 @@ def test_a_peek_within_a_loop_takes_no_batch_from_it(data, shuffle, window_bytes
 
 
 @pytest.mark.parametrize("shuffle", [True, False])
-def test_an_abandoned_epoch(data, shuffle, capsys):
+def test_a_look_takes_nothing_from_the_next_loop(data, shuffle):
     shards = Shards(data, 8, shuffle=shuffle)
     next(iter(shards))
-    assert labels(shards) == labels(Shards(data, 8, shuffle=shuffle))[shuffle:]
-    assert ("ended early" in " ".join(capsys.readouterr().err.split())) == shuffle
+    assert labels(shards) == labels(Shards(data, 8, shuffle=shuffle))
+    looks = labels(next(iter(shards)) for _ in range(5))
+    assert len(set(map(tuple, looks))) == (4 if shuffle else 1)
+    assert sorted(flat(labels(shards))) == list(range(61))
+
+
+def test_a_shuffled_epoch_continues_after_a_break(data):
+    shards = Shards(data, 8)
+    assert labels(islice(shards, 2)) + labels(shards) == labels(Shards(data, 8))
+
+
+def test_each_rank_needs_a_sample(data, monkeypatch):
+    monkeypatch.setattr("mpidl.torch.shards._torch_ranks", lambda: (0, 4))
+    with pytest.raises(ConfigError, match="drop_last"):
+        next(iter(Shards(data, 5)))
+    assert len(labels(Shards(data, 5, drop_last=True))) == 12
 
 
 def test_another_batch_size_restarts_the_epoch(data, capsys):
@@ -141,7 +155,7 @@ def test_reads_stay_within_the_window(data, monkeypatch):
 
 
 def test_workers_do_not_repeat_batches(data, monkeypatch):
-    worker = type("Worker", (), {"num_workers": 2})
+    worker = type("Worker", (), {"num_workers": 1})
     monkeypatch.setattr("mpidl.torch.shards.get_worker_info", worker)
     with pytest.raises(ConfigError, match="workers"):
         list(Shards(data, 8))
