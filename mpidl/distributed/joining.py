@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from mpidl.collectives import Group, all_reduce, checks
+from mpidl.collectives.norm_order import hash_place
 from mpidl.collectives.reduction import CODES, MEAN, NUMBERS
 from mpidl.comm.transport import host_view
 from mpidl.distributed.groups import ProcessGroup, world
@@ -20,6 +21,7 @@ from mpidl.distributed.negotiation import JOIN, Call, CallRequest, negotiator_of
 from mpidl.errors import CollectiveError
 
 ALL_REDUCE, STEP = "all_reduce", "optimizer step"  # kinds of requests
+_STEP_DIGEST = hash_place(STEP)
 
 
 def join(stand_in: Callable[[int], None] | None = None) -> int:
@@ -70,6 +72,8 @@ def announce_step(number: int) -> int:
     Returns:
         The number of ranks that have not joined.
     """
+    if negotiator_of(world()).try_barrier(STEP, _STEP_DIGEST + number):
+        return _count_active(world(), [])
     request = CallRequest(STEP, {"optimizer": number}, allows_join=True)
     return _count_active(world(), synchronize_ranks(world(), request))
 

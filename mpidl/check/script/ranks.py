@@ -346,7 +346,10 @@ def _single_failure(
     names.sort(key=lambda name: -sketch_distance(step["result"], alone["result"], [name]))
     difference = parameter_difference(index, step, alone, names)
     cause = "the gradient depends on the number of ranks"
-    remedy = "average the gradients over the ranks, and use a loss that is a mean over samples"
+    remedy = (
+        "average the gradients over the ranks, and use a loss that is a mean over samples, or "
+        "compute it from mpidl.collectives.all_gather_batch of the outputs and targets"
+    )
     if places := [draw.place for draw in job.draws if not draw.place.startswith(IN_DATASET)]:
         return CheckResult("not checked", f"each rank draws its own random numbers in {places[0]}")
     if has_rate:

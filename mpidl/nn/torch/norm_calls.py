@@ -25,6 +25,11 @@ class NormCallLog:
         self._samples = 0
         self._called_with_part: set[str] = set()
 
+    @property
+    def has_calls(self) -> bool:
+        """Return whether any layer has been synchronized so far."""
+        return bool(self._is_new)
+
     def begin_batch(self, samples: int) -> None:
         """Begin a batch of which this rank has `samples` samples; 0 if that is unknown."""
         self._samples = samples

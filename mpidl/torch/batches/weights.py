@@ -68,6 +68,7 @@ class BatchWeights:
         batch: This rank's part of the current batch, or None outside a loop.
         calls: Has "size" and "allreduce" once the program has called these functions, with which
             it may have adapted its loss to the ranks.
+        are_ranks_present: Whether all ranks are known to have entered the running backward pass.
         is_counted: Whether the latest loss was weighted by its own counts, whatever its batch.
         loss_scale: The factor of the latest loss in the weighted average that gives the loss of
             the global batch; None if its terms need different factors.
@@ -80,6 +81,7 @@ class BatchWeights:
         )
         self.batch: object = None
         self.calls: set[str] = set()
+        self.are_ranks_present = False
         self.is_counted = False
         self.loss_scale: float | None = 1.0
         self.weights_all_loaders = False

@@ -96,6 +96,12 @@ class ReplicaExchange(BackwardExchange):
         super().finish(everything=everything)
         self._average_buffers()
 
+    def _announce(self) -> None:
+        """Skip the announcement if it can reveal neither a joined rank nor another collective."""
+        is_alone = sum(other.world is self.world for other in _replicas.values()) == 1
+        if not (batch_weights.are_ranks_present and is_alone) or batch_weights.norm_calls.has_calls:
+            super()._announce()
+
     def _is_unaveraged(self, key: int) -> bool:
         return self._stepped is None or key in self._stepped
 

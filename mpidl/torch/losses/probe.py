@@ -58,14 +58,14 @@ class TermProbe(NamedTuple):
     """One rank's findings on a term.
 
     Attributes:
-        pairs: If the term has a matrix of all pairs of samples, the checksum of its size and of
-            the targets in it; else 0. The targets have no gradient that would show the coupling.
+        pairs: For each matrix that may hold all pairs of samples, by its place in the graph, a
+            checksum of its size and its targets. These have no gradient that would show coupling.
         has_local_norm: Whether the loss has a batch norm with the statistics of this rank.
     """
 
     fingerprint: Fingerprint
     outputs: list[OutputProbe]
-    pairs: int
+    pairs: dict[int, int]
     has_local_norm: bool = False
 
 
@@ -77,9 +77,9 @@ def _is_local(fingerprints: Iterable[Fingerprint]) -> bool:
 
 def is_coupled(probes: list[TermProbe]) -> bool:
     """Return whether a term couples samples, given the probes of the ranks."""
-    pairs = {probe.pairs for probe in probes}
-    if len(pairs) > 1 and 0 not in pairs:
-        return True
+    for place in set(probes[0].pairs).intersection(*(probe.pairs for probe in probes)):
+        if len({probe.pairs[place] for probe in probes}) > 1:
+            return True
     # An output that all ranks share, such as a grid's embedding, has no samples to couple.
     by_output = zip(*(probe.outputs for probe in probes), strict=False)
     local = [views for views in by_output if _is_local(view.fingerprint for view in views)]
@@ -98,7 +98,7 @@ def probe_term(term: LossTerm, samples: int, batch: Container[int], like: Tensor
     """
     fingerprint = _take_fingerprint(term.node, batch)
     if term.reduction not in ("mean", "sum") or not samples:
-        return TermProbe(fingerprint, [], 0)
+        return TermProbe(fingerprint, [], {})
     nodes, edges = _split_at_last_layers(term.node)
     spread = _find_spread(term.node, edges, samples, like) if samples > 1 else set()
     outputs = [
@@ -221,8 +221,11 @@ def _has_several_samples(gradient: Tensor | None, samples: int) -> bool:
     return count(0) > 1 if is_first else count(0) == len(gradient)
 
 
-def _hash_pairs(nodes: list[Node], samples: int) -> int:
-    squares = [node for node in nodes if private.output_shape(node, 0)[:2] == (samples, samples)]
-    products = [n for n in squares if operation_of(n) == "Mm" and n.next_functions[1][0] is None]
-    targets = [_checksum(private.saved_argument(node, "mat2")) for node in products]
-    return zlib.crc32(repr((samples, targets)).encode()) + 1 if squares else 0
+def _hash_pairs(nodes: list[Node], samples: int) -> dict[int, int]:
+    checksums = {}
+    for place, node in enumerate(nodes):
+        if private.output_shape(node, 0)[:2] == (samples, samples):
+            checksums[place] = samples
+            if operation_of(node) == "Mm" and node.next_functions[1][0] is None:
+                checksums[place] += _checksum(private.saved_argument(node, "mat2"))
+    return checksums

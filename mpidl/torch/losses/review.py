@@ -18,7 +18,6 @@ from mpidl.comm import objects
 from mpidl.distributed.groups import world
 from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.binding.gradients import walk_graph
 from mpidl.patches import private
 from mpidl.patches.replace import BACKWARD
 from mpidl.patches.untraced import untraced
@@ -55,6 +54,7 @@ class LossReview:
         self._is_synchronized = True
         self._scaler = TermScaler()
         self._passes = 0
+        self._differed = False  # then the next summaries are gathered without being compared first
         # Both have the signatures of a loss and of its term. A penalty also has a fixed shape.
         self._local_terms: set[tuple[int, str]] = set()
         self._penalties: set[tuple[int, str, tuple[int, ...]]] = set()
@@ -103,16 +103,25 @@ class LossReview:
     ) -> dict[int, Scale]:
         """Return the factors other than 1 of this rank's terms, by position. Collective."""
         repeated = self._repeated if self._repeated and self._repeated[0] == summary else None
-        digest = repeated[1] if repeated else hash_place(repr(summary))
-        if negotiator_of(world()).try_barrier(_CALL, digest):
-            if repeated is None:
-                repeated = summary, digest, self._scale([summary] * dist.size(), probe)
-            self._repeated = repeated
-            return repeated[2]
-        self._repeated = None
-        if synchronize_ranks(world(), CallRequest(_CALL, allows_join=True, remedy=_REMEDY)):
+        digest = repeated[1] if repeated else hash_place(_CALL if self._differed else repr(summary))
+        is_together = negotiator_of(world()).try_barrier(_CALL, digest)
+        request = None if is_together else CallRequest(_CALL, allows_join=True, remedy=_REMEDY)
+        if request is not None and synchronize_ranks(world(), request):
             return {}  # some ranks have called `join`, so there is no global batch
-        return self._scale(objects.allgather(world().group().comm, summary, LossSummary), probe)
+        losses = [summary] * dist.size()
+        if self._differed or not is_together:
+            losses = objects.allgather(world().group().comm, summary, LossSummary)
+        elif repeated is not None:
+            batch_weights.are_ranks_present = True
+            return repeated[2]
+        is_plain = is_together and not self._differed
+        self._repeated = None
+        self._differed = len(set(losses)) > 1
+        scales = self._scale(losses, probe)
+        if is_plain:
+            self._repeated = summary, digest, scales
+        batch_weights.are_ranks_present = True
+        return scales
 
     def _scale(
         self, losses: list[LossSummary], probe: Callable[[], list[TermProbe]]
@@ -212,12 +221,11 @@ def _scale_value(
 
 def _scale_gradient(
     scale: Scale, gradients: tuple[Tensor | None, ...]
-) -> tuple[Tensor, ...] | None:
-    (gradient,) = gradients
-    if gradient is None:
-        return None
+) -> tuple[Tensor | None, ...]:
     if len(scale) == 1:
-        return (gradient * scale.item(),)
+        return tuple(None if each is None else each * scale.item() for each in gradients)
+    (gradient,) = gradients
+    assert gradient is not None, "a partial reduction has one result"
     factors = gradient.new_tensor(scale).view(gradient.shape)
     return (torch.where(factors == 0, 0, gradient * factors),)
 
@@ -232,24 +240,31 @@ def _is_shared(tensor: object) -> bool:
 
 
 def _reaches_shared(roots: list[Node]) -> bool:
-    for node in walk_graph(roots):
-        if hasattr(node, "variable"):
-            if _is_shared(node.variable):
+    """Return whether a backward pass would average gradients. It usually stops at the last bias."""
+    seen = set(roots)
+    for node in roots:
+        for earlier, _ in node.next_functions:
+            if earlier is None or earlier in seen:
+                continue
+            name = earlier.name()
+            if name.endswith("AccumulateGrad") and _is_shared(earlier.variable):
                 return True
-        elif batch_weights.in_loop and node.name() == "CheckpointFunctionBackward":
-            return True  # a reentrant checkpoint hides its parameters
+            if name == "CheckpointFunctionBackward" and batch_weights.in_loop:
+                return True  # a reentrant checkpoint hides its parameters
+            seen.add(earlier)
+            roots.append(earlier)
     return False
 
 
 def _find_losses(tensors: object, inputs: object) -> list[Tensor]:
     """Return the roots of a backward pass if they are scalars and all ranks take part; else []."""
-    roots = list(tensors) if isinstance(tensors, list | tuple) else [tensors]
-    if not all(isinstance(r, Tensor) and r.grad_fn is not None and r.numel() == 1 for r in roots):
+    roots = list(tensors) if isinstance(tensors, (list, tuple)) else [tensors]
+    nodes = [root.grad_fn for root in roots if isinstance(root, Tensor) and root.numel() == 1]
+    if not nodes or len(nodes) < len(roots) or None in nodes:
         return []
-    targets = private.tree_leaves(inputs) if isinstance(inputs, Tensor | list | tuple) else None
-    if targets is not None and not any(map(_is_shared, targets)):
+    if inputs is not None and not any(map(_is_shared, private.tree_leaves(inputs))):
         return []
-    return roots if _reaches_shared([root.grad_fn for root in roots]) else []
+    return roots if _reaches_shared(nodes) else []
 
 
 @cache
@@ -268,6 +283,9 @@ def _wrap_backward() -> None:
                 review.prepare(losses, hooks)
             for parameter in find_hooked_parameters():
                 hooks.enter_context(run_hooks_afterwards(parameter))
-            original(tensors, *args, **options)
+            try:
+                original(tensors, *args, **options)
+            finally:
+                batch_weights.are_ranks_present = False
 
     BACKWARD.replace_permanently(untraced(backward))

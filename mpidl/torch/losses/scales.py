@@ -20,6 +20,7 @@ from mpidl.torch.losses.summary import LossSummary, TermSummary
 
 LossDeclaration = Literal["mean", "sum", "per_rank"]
 Scale = NDArray[np.float64]  # of shape (1,), or with one factor for each column
+_USUAL_WEIGHTS = (1, 2, 3, 4, 5, 6, 10, 20, 25, 50, 100, 200, 500, 1000)  # of a loss's term
 _GATHER = (
     "compute the loss from mpidl.collectives.all_gather_batch of the outputs and targets, which is "
     'exact; or pass loss="per_rank" to use_all_ranks to average the losses of the ranks'
@@ -126,65 +127,82 @@ class TermScaler:
         is_whole = all(term.is_whole and not term.is_summed for term in terms.values())
         if "custom" in kinds or (is_whole and not is_everywhere):  # such as a rank's own mixup
             return {rank: np.ones(1) for rank in terms}
-        shares = self._share(terms, [losses[rank].samples for rank in terms], len(losses))
-        return {rank: share * len(losses) / losses[rank].weight for rank, share in shares.items()}
-
-    def _share(
-        self, terms: dict[int, TermSummary], samples: list[int], ranks: int
-    ) -> dict[int, Scale]:
-        """Return the factor of each rank's term in the loss of the global batch."""
-        summaries = list(terms.values())
-        kinds = {term.kind for term in summaries}
+        samples = [losses[rank].samples for rank in terms]
         if "compensated" in kinds:
-            return {rank: np.full(1, 1 / ranks) for rank in terms}
-        counts = [np.array(term.counts, float) * (not term.is_empty) for term in summaries]
-        factors = [term.factor for term in summaries]
-        is_varying = len(set(factors)) > 1
-        if not summaries[0].is_summed and "sum" not in kinds:
-            if is_varying and _is_constant(
-                [f / (n or 1) for f, n in zip(factors, samples, strict=True)]
-            ):
-                is_sum = len(set(samples)) > 1  # a mean times `len(x)`
-                if is_sum:
-                    return {rank: np.ones(1) for rank in terms}
-            if "relative" in kinds and is_varying and self.declaration != "mean":
-                raise _factor_error("a mean is divided by a tensor that differs between the ranks")
-        elif (divisors := self._divide_sum(summaries, samples)) is None:
-            self._sums.update(term.signature for term in summaries)
-            return {rank: np.ones(1) for rank in terms}
+            shares = [np.full(1, 1 / len(losses))] * len(terms)
+        elif (counts := self._count(list(terms.values()), samples)) is None:
+            shares = [np.ones(1)] * len(terms)
         else:
-            counts = divisors or counts
-            for term in summaries:
-                is_constant = self._means.get(term.signature, term.factor) == term.factor
-                self._means[term.signature] = (
-                    term.factor if is_constant and not is_varying else None
-                )
-        total = np.sum(np.broadcast_arrays(*counts), axis=0)
-        shares = [np.divide(c, total, out=np.ones_like(total), where=total > 0) for c in counts]
-        return dict(zip(terms, shares, strict=True))
+            total = np.sum(np.broadcast_arrays(*counts), axis=0)
+            shares = [np.divide(c, total, out=np.ones_like(total), where=total > 0) for c in counts]
+        pairs = zip(terms, shares, strict=True)
+        return {rank: share * len(losses) / losses[rank].weight for rank, share in pairs}
 
-    def _divide_sum(self, terms: list[TermSummary], samples: list[int]) -> list[Scale] | None:
-        """Return None for a true sum, [] if its counts make it a mean, or else other counts."""
+    def _count(self, terms: list[TermSummary], samples: list[int]) -> list[Scale] | None:
+        """Return the ranks' denominators of a mean, or None for a sum, and remember which it is."""
+        if terms[0].is_summed or terms[0].kind == "sum":
+            counts = self._count_sum(terms, samples)
+        else:
+            counts = None if self._is_mean_times_length(terms, samples) else _own_counts(terms)
+        if counts is None:
+            self._sums.update(term.signature for term in terms)
+            return None
+        for term in terms:
+            is_constant = self._means.setdefault(term.signature, term.factor) == term.factor
+            if not is_constant:
+                self._means[term.signature] = None
+        return counts
+
+    def _is_mean_times_length(self, terms: list[TermSummary], samples: list[int]) -> bool:
+        """Return whether a mean stands for a sum, because `len(x)` multiplies it."""
+        factors = [term.factor for term in terms]
+        if any(term.kind == "relative" for term in terms) and not _is_constant(factors):
+            if self.declaration != "mean":
+                raise _factor_error("a mean is divided by a tensor that differs between the ranks")
+            return False
+        if not all(samples):
+            return False
+        if len(set(samples)) > 1:
+            return _is_constant([factor / n for factor, n in zip(factors, samples, strict=True)])
+        if factors != samples or terms[0].signature in self._means:
+            return False
+        if terms[0].signature in self._sums or self.declaration is not None:
+            return self.declaration != "mean"
+        if samples[0] in _USUAL_WEIGHTS:
+            return False
+        raise ConfigError(
+            f"a mean is multiplied by {samples[0]}, which is also each rank's number of samples",
+            where="use_all_ranks",
+            remedy='pass loss="sum" to use_all_ranks if that factor is len(x), or loss="mean" if '
+            "it is a constant",
+            agreed=True,
+        )
+
+    def _count_sum(self, terms: list[TermSummary], samples: list[int]) -> list[Scale] | None:
+        """Return the denominators of a sum that its factors make a mean; None for a true sum."""
         kinds = {term.kind for term in terms}
         factors = [term.factor for term in terms]
         if len({term.counts for term in terms}) > 1 and all(map(_has_count, terms)):
-            return []
-        if len(set(samples)) > 1 and _is_constant(
-            [f * n for f, n in zip(factors, samples, strict=True)]
-        ):
+            return _own_counts(terms)
+        per_sample = [factor * n for factor, n in zip(factors, samples, strict=True)]
+        if len(set(samples)) > 1 and _is_constant(per_sample):
             return [np.full(1, float(count)) for count in samples]
-        if self.declaration == "mean":
+        if self.declaration == "mean" and kinds != {"mean"}:
             has_factor = len(set(factors)) > 1 or not all(samples)
             counts = [1 / factor for factor in factors] if has_factor else samples
-            return [] if kinds == {"mean"} else [np.full(1, float(count)) for count in counts]
+            return [np.full(1, float(count)) for count in counts]
         if any(self._means.get(term.signature, term.factor) != term.factor for term in terms):
-            return []  # its factor has followed the batch
-        is_declared = self.declaration == "sum" or any(t.signature in self._sums for t in terms)
-        if kinds == {"mean"} and not (is_declared and terms[0].divisors):
-            return []
-        if is_declared or kinds <= {"sum"}:
+            return _own_counts(terms)  # its factor has followed the batches
+        is_sum = self.declaration == "sum" or any(term.signature in self._sums for term in terms)
+        if kinds == {"mean"} and not (is_sum and terms[0].divisors):
+            return _own_counts(terms)
+        if is_sum or kinds == {"sum"}:
             return None
         raise _factor_error(f"a sum over the samples has the factor {factors[0]:.6g}")
+
+
+def _own_counts(terms: list[TermSummary]) -> list[Scale]:
+    return [np.array(term.counts, float) * (not term.is_empty) for term in terms]
 
 
 def _has_count(term: TermSummary) -> bool:

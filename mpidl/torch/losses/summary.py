@@ -6,7 +6,7 @@ import math
 from collections.abc import Container, Iterator
 from typing import Literal, NamedTuple
 
-from mpidl.torch.losses.terms import Factor, LossTerm, inputs_of, operation_of
+from mpidl.torch.losses.terms import Factor, LossTerm, operation_of
 
 # * "mean": has a known denominator, also as a sum that is divided by a count.
 # * "relative": a mean that is divided by a tensor.
@@ -79,9 +79,11 @@ class TermReader:
         key = f"{term.path.name} {operation_of(term.node)}"
         signature, node = key, term.node
         for _ in range(_SIGNATURE_DEPTH):
-            if operands := inputs_of(node):
-                node = operands[0]
-                signature += f" {node.name()}"
+            for earlier, _ in node.next_functions:
+                if earlier is not None:
+                    node = earlier
+                    signature += f" {node.name()}"
+                    break
         factors = term.path.factors
         kind, counts = self._classify(term)
         rows = term.shape[0] if term.shape else 0
@@ -110,12 +112,14 @@ class TermReader:
         if term.reduction != "mean":
             return term.reduction, (1.0,)
         divisors = [factor for factor in factors if factor.divides and factor.is_tensor]
+        if not divisors:
+            return "mean", (term.count,)
         counts = _multiply([(term.count,), *(factor.values for factor in divisors)])
         is_masked = len(divisors) == 1 and any(
             _is_close(weights.float().mean().item(), divisors[0].values[0])
             for weights in term.weights
         )
-        return "relative" if divisors and not is_masked else "mean", counts
+        return "mean" if is_masked else "relative", counts
 
     def _classify_sum(self, term: LossTerm) -> tuple[TermKind, tuple[float, ...]]:
         factors = [factor for factor in term.path.factors if not _is_loss_scale(factor)]

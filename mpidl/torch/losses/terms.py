@@ -25,14 +25,16 @@ Reduction = Literal["mean", "sum", "custom", "other"]
 _BY_CODE: dict[int, Reduction] = {reduction_code("mean"): "mean", reduction_code("sum"): "sum"}
 _BY_OPERATION: dict[str, Reduction] = {
     "Mean": "mean",
-    **dict.fromkeys(("Sum", "Nansum", "Dot", "Trace"), "sum"),
+    **dict.fromkeys(("Sum", "Nansum", "Dot", "Trace", "Unbind", "Mm", "Bmm"), "sum"),
 }
 _LINEAR = frozenset(
     {
         *("Add", "Sub", "Rsub", "Neg", "Stack", "Cat", "Clone", "ToCopy", "Alias", "Where"),
         *("View", "UnsafeView", "Squeeze", "Unsqueeze", "NanToNum", "MaskedFill", "Real"),
+        "torch::autograd::CopySlices",
     }
 )
+_PARTS = ("Select", "Slice")
 _LOOKAHEAD = 8  # nodes below a reduction
 
 
@@ -126,7 +128,9 @@ def find_terms(root: Node, samples: int) -> list[LossTerm]:
             waiting += reversed(_follow_product(node, operation, path))
         elif operation in _LINEAR:
             waiting += [(earlier, path) for earlier in reversed(inputs_of(node))]
-        elif operation in _BY_OPERATION and _reduces_results(node, samples):
+        elif (operation in _BY_OPERATION or operation in _PARTS) and _reduces_results(
+            node, samples
+        ):
             if operation == "Mean" and operation_of(inputs_of(node)[0]) in ("Stack", "Cat"):
                 factor = Factor((math.prod(_input_shape(node)),), divides=True)
                 path = path._replace(factors=(*path.factors, factor))
@@ -169,10 +173,10 @@ def _read_factor(constant: Tensor | float, operation: str, *, is_inner: bool = F
 
 def _input_shape(node: Node) -> tuple[int, ...]:
     """Return the shape of the elements that a node reduces; () if it is not known."""
-    if (sizes := saved_argument(node, "self_sym_sizes")) is not None:
-        return tuple(sizes)
+    if operation_of(node) in ("Mean", "Sum", *_PARTS):
+        return tuple(saved_argument(node, "self_sym_sizes"))
     if isinstance(first := saved_argument(node, "self"), Tensor):
-        other = saved_argument(node, "target")
+        other = None if operation_of(node) == "NllLoss" else saved_argument(node, "target")
         is_broadcast = isinstance(other, Tensor) and other.dim() >= first.dim() > 0
         return tuple(map(max, first.shape, other.shape) if is_broadcast else first.shape)
     return output_shape(*node.next_functions[0])
@@ -180,7 +184,7 @@ def _input_shape(node: Node) -> tuple[int, ...]:
 
 def _reduced_axes(node: Node, shape: tuple[int, ...]) -> list[int]:
     axes = saved_argument(node, "dim")  # negative axes are reported as unsigned
-    if not (axes and shape):
+    if not (axes and shape) or isinstance(axes, int):
         return list(range(len(shape)))
     return [axis if axis < len(shape) else axis - 2**64 + len(shape) for axis in axes]
 
@@ -200,6 +204,10 @@ def _reduces_results(node: Node, samples: int) -> bool:
         operation = operation_of(earlier)
         if operation in ("Stack", "Cat"):
             if len(earlier.next_functions) == math.prod(shape) and _joins_scalars(earlier):
+                return True
+        elif operation.endswith("CopySlices"):  # as in `losses[0] = ...`
+            value = earlier.next_functions[-1]
+            if value[0] is not None and math.prod(output_shape(*value)) == 1:
                 return True
         elif operation in ("Mean", "Sum", "Nansum"):
             inner = _input_shape(earlier)
@@ -226,7 +234,7 @@ def _read_term(node: Node, operation: str, path: TermPath, samples: int) -> Loss
         if saved_argument(norm, "ord") == 2 and not saved_argument(norm, "dim"):
             return LossTerm(norm, "sum", path, _input_shape(norm))
     reduction = _BY_OPERATION.get(operation) or _BY_CODE.get(saved_argument(node, "reduction"))
-    if reduction is None:
+    if reduction is None or (operation in ("Mm", "Bmm") and math.prod(output_shape(node, 0)) > 1):
         return LossTerm(node, "other", path)
     shape = _input_shape(node)
     term = LossTerm(node, reduction, path, shape, float(math.prod(shape)))

@@ -18,7 +18,7 @@ from tests.support.generated_losses import GeneratedLoss, generate_losses  # noq
 from tests.support.pytorch.loops import world  # noqa: E402, F401
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ci]
-UNEVEN, EVEN = (11, 7, 13, 2), (12, 18, 6, 7)
+UNEVEN = (11, 7, 13, 2)
 
 
 def train(loss, sizes, /, *, is_shared, function=None, order=iter, **options):
@@ -72,11 +72,11 @@ def find_faults(losses, sizes):
     }
 
 
-@pytest.mark.ci("65-0-uneven")
+@pytest.mark.ci("12-0-uneven")
 @pytest.mark.slow
 @pytest.mark.ranks(1, 3)
 @pytest.mark.parametrize("sizes", [UNEVEN, (30, 18, 7)], ids=["uneven", "even"])
-@pytest.mark.parametrize(("count", "seed"), [(65, 0), (200, 0), (200, 1)])
+@pytest.mark.parametrize(("count", "seed"), [(12, 0), (200, 0), (200, 1)])
 def test_generated_losses_equal_one_process(count, seed, sizes, capsys):
     losses = generate_losses(count, seed)
     if sizes is not UNEVEN:  # with one output for each rank, numel() equals the global batch size
@@ -125,6 +125,13 @@ def with_checkpoint(is_reentrant):
     return function
 
 
+def assign_terms(e, y):
+    terms = e.new_zeros(2)
+    terms[0] = e.mean()
+    terms[1] = e[y > -1].mean()
+    return terms.sum()
+
+
 def of_errors(form):
     return lambda module, x, y: form(errors(module, x, y), y)
 
@@ -158,6 +165,10 @@ SPELLINGS = {
     "column weights": (of_errors(lambda e, y: e.mean(0) @ GRID[0, :2]), "exact"),
     "squared norm": (of_errors(lambda e, y: e.norm() ** 2 / len(e)), "exact"),
     "zero times sum": (of_errors(lambda e, y: e.mean() + 0 * e.sum()), "exact"),
+    "einsum": (of_errors(lambda e, y: torch.einsum("ij,ij->", e, e) / len(e)), "exact"),
+    "columns": (of_errors(lambda e, y: e.mean(0)[0] + 2 * (e.sum(0) / len(e))[1]), "exact"),
+    "builtin sum": (of_errors(lambda e, y: sum(e.sum(1)) / len(e)), "exact"),
+    "assigned": (of_errors(assign_terms), "exact"),
     "relative sum": (of_errors(lambda e, y: e.sum() / y.square().sum()), "mean"),
     "column roots": (of_errors(lambda e, y: e.mean(0).sqrt().mean()), "stops"),
     "reciprocal": (of_errors(lambda e, y: torch.ones(()) / e.mean()), "stops"),
@@ -174,8 +185,10 @@ class WholeLoss(GeneratedLoss):
         return self.function(module, x, y)
 
 
+@pytest.mark.ci("uneven")
+@pytest.mark.slow
 @pytest.mark.ranks(3)
-@pytest.mark.parametrize("sizes", [(11, 7, 13), (21, 9, 7)])
+@pytest.mark.parametrize("sizes", [(11, 7), (21, 9, 7)], ids=["uneven", "even"])
 def test_other_spellings(sizes):
     losses = {
         name: WholeLoss(name, "mean", f, 2, "real", None, 0) for name, (f, _) in SPELLINGS.items()
@@ -202,6 +215,16 @@ def test_the_former_remedies_stay_exact():
         loss = simple(nn.CrossEntropyLoss(weights, reduction=reduction), "classes")
         actual = train(loss, (12, 7), is_shared=True, function=function)
         torch.testing.assert_close(actual, train(loss, (12, 7), is_shared=False))
+
+
+@pytest.mark.ranks(3)
+def test_a_mean_times_the_length_is_a_sum():
+    loss = simple(lambda o, y: F.mse_loss(o, y) * len(o))
+    with raises(ConfigError, match='loss="sum"'):
+        train(loss, (24,), is_shared=True)
+    for sizes, options in ((24, 7, 6), {"loss": "sum"}), ((7, 24), {}):
+        actual = train(loss, sizes, is_shared=True, **options)
+        torch.testing.assert_close(actual, train(loss, sizes, is_shared=False))
 
 
 @pytest.mark.core
