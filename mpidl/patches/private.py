@@ -164,7 +164,7 @@ def output_shape(node: Any, number: int) -> tuple[int, ...]:
 def is_python_number(saved: torch.Tensor) -> bool:
     """Return whether a saved tensor stands for a Python number, which never promotes a dtype."""
     narrow = torch.float16 if saved.is_floating_point() else torch.uint8
-    return saved.dtype != narrow and torch.result_type(saved, _ZEROS[narrow]) == narrow
+    return bool(saved.dtype != narrow and torch.result_type(saved, _ZEROS[narrow]) == narrow)
 
 
 def hook_saved_argument(node: Any, name: str, pack: Any, unpack: Any) -> None:

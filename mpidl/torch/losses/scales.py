@@ -82,7 +82,10 @@ def _merge_loop(
     is_per_sample = all(n and len(parts) % n == 0 for n, parts in zip(samples, ranks, strict=True))
     is_per_sample &= is_varying or not all(term.summary.is_whole for term in terms)
     lengths = [len(parts) for parts in ranks]
-    for counts in [samples] * is_per_sample + [lengths] * is_varying:
+    candidates = [samples] if is_per_sample else []
+    if is_varying or (min(lengths) > 2 and not any(samples)):
+        candidates.append(lengths)
+    for counts in candidates:
         pairs = [
             (term, count) for count, parts in zip(counts, ranks, strict=True) for term in parts
         ]

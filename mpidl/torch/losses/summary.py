@@ -86,10 +86,12 @@ class TermReader:
                     break
         factors = term.path.factors
         kind, counts = self._classify(term)
+        if not term.is_partial:
+            counts = counts[:1]
         rows = term.shape[0] if term.shape else 0
         is_whole = rows == self._samples
         if term.total_weight is not None and self._samples:
-            is_whole = rows % self._samples == 0 and rows and term.total_weight % rows == 0
+            is_whole = rows > 0 and rows % self._samples == 0 and term.total_weight % rows == 0
         sides = tuple(
             2 * self._products.setdefault(product, len(self._products)) + side
             for product, side in term.path.products
@@ -100,7 +102,7 @@ class TermReader:
             divisors=tuple(f.values[0] for f in factors if f.divides and not f.is_tensor),
             is_summed=term.reduction == "sum",
             is_empty=_is_empty(term),
-            is_whole=bool(is_whole),
+            is_whole=is_whole,
             sides=sides,
         )
 

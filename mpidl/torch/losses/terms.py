@@ -31,7 +31,7 @@ _LINEAR = frozenset(
     {
         *("Add", "Sub", "Rsub", "Neg", "Stack", "Cat", "Clone", "ToCopy", "Alias", "Where"),
         *("View", "UnsafeView", "Squeeze", "Unsqueeze", "NanToNum", "MaskedFill", "Real"),
-        "torch::autograd::CopySlices",
+        *("Permute", "T", "Transpose", "ReshapeAlias", "torch::autograd::CopySlices"),
     }
 )
 _PARTS = ("Select", "Slice")
@@ -126,6 +126,8 @@ def find_terms(root: Node, samples: int) -> list[LossTerm]:
             terms.append(LossTerm(divisor, "other", path))
         if operation in ("Mul", "Div"):
             waiting += reversed(_follow_product(node, operation, path))
+        elif operation == "Stack":
+            waiting += reversed(_follow_stack(node, path))
         elif operation in _LINEAR:
             waiting += [(earlier, path) for earlier in reversed(inputs_of(node))]
         elif (operation in _BY_OPERATION or operation in _PARTS) and _reduces_results(
@@ -158,6 +160,16 @@ def _follow_product(node: Node, operation: str, path: TermPath) -> list[tuple[No
     return [(operands[0], TermPath(name, (*path.factors, factor), path.products))]
 
 
+def _follow_stack(node: Node, path: TermPath) -> list[tuple[Node, TermPath]]:
+    """Return the stacked terms, each with its own element of a vector of factors."""
+    parts = []
+    for index, (part, _) in enumerate(node.next_functions):
+        factors = [f._replace(values=(f.values[index % len(f.values)],)) for f in path.factors]
+        if part is not None:
+            parts.append((part, path._replace(factors=tuple(factors))))
+    return parts
+
+
 def _constant_of(node: Node) -> Tensor | float | None:
     """Return the constant by which a node multiplies or divides its only other operand."""
     if node.next_functions[0][0] is not None:
@@ -177,8 +189,9 @@ def _input_shape(node: Node) -> tuple[int, ...]:
         return tuple(saved_argument(node, "self_sym_sizes"))
     if isinstance(first := saved_argument(node, "self"), Tensor):
         other = None if operation_of(node) == "NllLoss" else saved_argument(node, "target")
-        is_broadcast = isinstance(other, Tensor) and other.dim() >= first.dim() > 0
-        return tuple(map(max, first.shape, other.shape) if is_broadcast else first.shape)
+        if isinstance(other, Tensor) and other.dim() >= first.dim() > 0:  # they are broadcast
+            return tuple(map(max, first.shape, other.shape))
+        return tuple(first.shape)
     return output_shape(*node.next_functions[0])
 
 

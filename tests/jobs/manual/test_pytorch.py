@@ -93,16 +93,16 @@ assert model.module.weight.grad.item() == 0.5
 @shows("docs/guide/script.md", "had 8 of")
 @checks("docs/reference/horovod.md", loop="hvd.State(")
 @checks("docs/guide/script.md", loader="use_all_ranks")
-@checks(LOOPS, save="save_model", commands="loop.onnx")
+@checks(LOOPS, gather="import all_gather_batch", save="save_model", commands="loop.onnx")
 @checks("docs/reference/state.md", limit="state.loop(")
 @checks("docs/reference/torch-distributed.md", group="mpidl.torch.init_process_group()")
 @checks("docs/reference/pytorch.md", conversion="from_torch(net")
-def test_custom_loop(terminal, loop, loader, save, commands, group, conversion, limit):
+def test_custom_loop(terminal, loop, loader, save, commands, group, conversion, limit, gather):
     """The blocks share one script, because importing PyTorch takes seconds on each rank."""
     folder = terminal.folder
     terminal.python(
         *(group, DDP, loop, SAME_ON_ALL_RANKS, AS_IF_KILLED_AFTER_STEP_3, loop, RESUMED),
-        *(loader, "assert len(x) == 8", SAME_ON_ALL_RANKS),
+        *(loader, "assert len(x) == 8", gather, "assert len(targets) == 16", SAME_ON_ALL_RANKS),
         *(limit, "first = best", limit, "assert best == first < 100"),
         *(save, NEW_SAMPLES),
         *("if hvd.rank() != 0: raise SystemExit", conversion, CONVERTED),

@@ -16,7 +16,6 @@ import mpidl.distributed as dist  # noqa: E402
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.distributed import negotiation  # noqa: E402
 from mpidl.errors import NumericsError  # noqa: E402
-from mpidl.nn.torch.batch_norm import local_batch_norm  # noqa: E402
 from tests.support.devices.loops import one_order_of_calls, resnet50  # noqa: E402
 from tests.support.pytorch.process_group import world  # noqa: E402, F401
 
@@ -40,17 +39,14 @@ def step_costs(route, width=2, steps=5):
     elif route == "horovod":
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
     else:
-        hvd.use_all_ranks(model, optimizer, torch.utils.data.DataLoader(range(8), 4), quiet=False)
+        loader = torch.utils.data.DataLoader(range(8), 4)
+        is_joined = route == "synchronized"
+        hvd.use_all_ranks(model, optimizer, loader, quiet=False, synchronized=is_joined)
     x, costs = torch.randn(2, 3, 2, 2, device="cuda"), []
     for _ in range(steps):
         with mock_torch.counting() as cost:
             optimizer.zero_grad()
-            if route == "synchronized":
-                loss = model(x).square().mean()
-            else:
-                with local_batch_norm():
-                    loss = model(x).square().mean()
-            loss.backward()
+            model(x).square().mean().backward()
             optimizer.step()
         costs.append(cost)
     return costs

@@ -161,7 +161,10 @@ SPELLINGS = {
         "exact",
     ),
     "nanmean": (of_errors(lambda e, y: e.masked_fill(y < -1, torch.nan).nanmean()), "exact"),
-    "stack": (of_errors(lambda e, y: torch.stack([e.mean(), e[y > -1].mean()]).sum()), "exact"),
+    "stack": (
+        of_errors(lambda e, y: (torch.stack([e.mean(), e[y > -1].mean()]) / GRID[1, :2]).sum()),
+        "exact",
+    ),
     "column weights": (of_errors(lambda e, y: e.mean(0) @ GRID[0, :2]), "exact"),
     "squared norm": (of_errors(lambda e, y: e.norm() ** 2 / len(e)), "exact"),
     "zero times sum": (of_errors(lambda e, y: e.mean() + 0 * e.sum()), "exact"),

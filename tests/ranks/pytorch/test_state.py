@@ -74,7 +74,7 @@ def train(folder, stop_after, start_seed=0):
     optimizer = torch.optim.NAdam(model.first.parameters(), 0.01)
     shuffle = torch.Generator().manual_seed(start_seed)
     loader = data.DataLoader(SAMPLES, 4, shuffle=True, generator=shuffle)
-    loader = hvd.use_all_ranks(model, optimizer, loader, quiet=False)
+    loader = hvd.use_all_ranks(model, optimizer, loader, quiet=False, buffers="per_rank")
     scaler, losses = torch.amp.GradScaler("cpu", growth_interval=2), []
     parts = {
         "model": model,
