@@ -2,8 +2,8 @@
 
 Functions and classes are PyTorch's own objects, and attribute readers are `operator.attrgetter`s,
 so neither adds a Python call. A name that this PyTorch lacks raises an error when it is used.
-Some supported versions lack `tensor_use_count`, `storage_use_count` or `swap_storage`, so a caller
-must first test whether these are true.
+Some supported versions lack `storage_use_count` or `swap_storage`, so a caller must first test
+whether these are true.
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ from mpidl.patches.lookup import MissingName, torch_at_least
 from mpidl.patches.lookup import find_name as _find
 
 _MODULE = torch.nn.Module()
+_ZEROS = {
+    dtype: torch.zeros((), dtype=dtype, device="cpu") for dtype in (torch.float16, torch.uint8)
+}
 
 
 def _reader(example: Any, name: str, purpose: str) -> Any:
@@ -32,8 +35,6 @@ def _reader(example: Any, name: str, purpose: str) -> Any:
 tensor_version = _reader(torch.Tensor, "_version", "detect in-place changes")
 tensor_hooks = _reader(torch.Tensor, "_backward_hooks", "find gradient hooks")  # or None
 is_view = _find("torch.Tensor._is_view", "tell views from tensors that own their memory")
-view_base = _reader(torch.Tensor, "_base", "find the tensor that a view belongs to")  # or None
-tensor_use_count = _find("torch.Tensor._use_count", "find tensors that autograd has saved")
 sparse_indices = _find("torch.Tensor._indices", "read sparse tensors without coalescing them")
 sparse_values = _find("torch.Tensor._values", "read sparse tensors without coalescing them")
 storage_id = _find("torch._C._storage_id", "find tensors that share memory")
@@ -139,6 +140,31 @@ is_plain_backward = _find("torch.autograd._is_checkpoint_valid", "tell `backward
 def saved_argument(node: Any, name: str) -> Any:
     """Return the argument `name` that an autograd node has saved, or None if it has none."""
     return getattr(node, f"_saved_{name}", None)
+
+
+def saved_tensors(node: Any) -> list[Any]:
+    """Return the tensors that an autograd node has saved."""
+    values = [getattr(node, name) for name in dir(node) if name.startswith(("_saved_", "saved_t"))]
+    return [value for value in tree_leaves(values) if isinstance(value, torch.Tensor)]
+
+
+def has_saved_hooks(node: Any) -> bool:
+    """Return whether reading a node's saved tensors would run hooks, as far as PyTorch shows it."""
+    raw = tree_leaves([getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")])
+    return any(getattr(saved, "unpack_hook", None) is not None for saved in raw)
+
+
+def output_shape(node: Any, number: int) -> tuple[int, ...]:
+    """Return the shape of an output of a node's forward operation; () if it is not known."""
+    outputs = getattr(node, "_input_metadata", ())
+    is_dense = number < len(outputs) and not getattr(outputs[number], "is_nested_tensor", False)
+    return tuple(outputs[number].shape) if is_dense else ()
+
+
+def is_python_number(saved: torch.Tensor) -> bool:
+    """Return whether a saved tensor stands for a Python number, which never promotes a dtype."""
+    narrow = torch.float16 if saved.is_floating_point() else torch.uint8
+    return bool(saved.dtype != narrow and torch.result_type(saved, _ZEROS[narrow]) == narrow)
 
 
 def hook_saved_argument(node: Any, name: str, pack: Any, unpack: Any) -> None:

@@ -6,22 +6,24 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, get_args
 
 import torch
 
 from mpidl import distributed as dist
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
+from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
 from mpidl.patches import private
 from mpidl.torch.batches.loader import share_batches
 from mpidl.torch.batches.noise import separate_generators
 from mpidl.torch.compression import settings_of
 from mpidl.torch.gradients.backward import BackwardExchange
-from mpidl.torch.gradients.replica import replicate
+from mpidl.torch.gradients.replica import BufferRule, replicate
 from mpidl.torch.gradients.tracking import is_lazy
 from mpidl.torch.horovod.errors import with_horovod_errors
+from mpidl.torch.losses.scales import LossDeclaration
 from mpidl.torch.ranks import ProcessSet, group_of, init
 from mpidl.torch.values import broadcast_together
 
@@ -129,30 +131,48 @@ class _ModuleExchange(BackwardExchange):
             broadcast_together(dense, self.group)
 
 
+def _check_choice(name: str, value: str | None, choices: tuple[str, ...]) -> None:
+    if value is not None and value not in choices:
+        raise ConfigError(
+            f"{name} must be one of {', '.join(map(repr, choices))}, but is {value!r}",
+            where="use_all_ranks",
+            remedy="omit it, unless an error asks for it",
+            agreed=True,
+        )
+
+
 def use_all_ranks(
     module: Any,
     optimizer: Any,
     loader: Any,
     *,
+    loss: LossDeclaration | None = None,
     quiet: bool = True,
     synchronized: bool = True,
+    buffers: BufferRule | None = None,
     **options: Any,
 ) -> Any:
     """Make a single-process training loop run on all ranks, with the same result. Collective.
 
     Gradients are averaged when `backward` returns, so clipping, `GradScaler`, accumulation and
-    further optimizers need no change. The loss must be a mean over the samples. Batch norms use
-    the statistics of the global batch, and ranks that were seeded equally get different random
-    numbers. A loop with several modules calls this function once for each.
+    further optimizers need no change. The loss must consist of means and sums over the samples,
+    which may be weighted or masked, and of penalties. Batch norms use the statistics of the global
+    batch, and ranks that were seeded equally get different random numbers. A loop with several
+    modules calls this function once for each.
 
     Args:
         module: Starts with rank 0's parameters and buffers on all ranks. No layer is replaced.
         optimizer: Any PyTorch optimizer. Its parameters outside `module` are trained too.
         loader: A `torch.utils.data.DataLoader` that yields global batches, or the result of an
             earlier call.
+        loss: Needed only if an error asks for it. "sum": the factors of the loss's sums are
+            constants. "mean": they divide by a count of the rank's samples. "per_rank": average
+            the losses of the ranks, whatever they are. It applies to all losses of this loader.
         quiet: Only rank 0 writes to stdout from now on; all ranks still write to stderr.
         synchronized: If False, batch norm uses each rank's own samples, as in DDP. This is needed
             if the ranks may run different batch norm layers, as with stochastic depth.
+        buffers: Needed only if the module updates a buffer from its samples, outside batch norm.
+            "mean" averages it after each backward pass, and "per_rank" lets it differ.
         options: Options of the strategy allreduce, as in the section [sync].
 
     Returns:
@@ -160,7 +180,9 @@ def use_all_ranks(
         seeds each sample, and has `state_dict` and `load_state_dict`.
 
     Raises:
-        ConfigError: An iterable dataset has no `state_dict`, or an option is unknown.
+        ConfigError: An iterable dataset has no `state_dict`, the ranks have split the dataset
+            differently, or an option is unknown. `backward` raises it on all ranks for a loss that
+            couples samples, or that has a sum with a factor of unknown meaning.
 
     Example:
         >>> import torch
@@ -176,12 +198,16 @@ def use_all_ranks(
         4
         4
     """
+    _check_choice("loss", loss, get_args(LossDeclaration))
+    _check_choice("buffers", buffers, get_args(BufferRule))
     shared = share_batches(loader)
+    shared.loss_review.declare(loss, synchronized=synchronized)
+    shared.loss_review.activate()
     if "compression" in options:
         options["compression"] = settings_of(options["compression"])
     settings = DistributedStrategy("allreduce", options).settings()
-    exchange = replicate(module, optimizer, settings, synchronized=synchronized)
-    shared.epoch_callbacks.append(exchange.broadcast_new)
+    exchange = replicate(module, optimizer, settings, synchronized=synchronized, buffers=buffers)
+    shared.epoch_callbacks += [exchange.broadcast_new, shared.loss_review.activate]
     separate_generators()
     if quiet and dist.rank():
         sys.stdout = open(os.devnull, "w")  # for the rest of the program
