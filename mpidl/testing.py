@@ -67,6 +67,7 @@ def check_gradients(
         layers = [layers] if isinstance(layers, Layer) else layers
         model = Model(layers, shape, ops or NumpyOps(), dtype=np.float64, input_gradient=True)
         model.runtime._disable_checks()
+        model.runtime.key = 0, 0, 0  # all passes need the same masks
         slopes = _Check(model, x, rng).slopes(step)
     for name, slope, numeric in slopes:
         if not abs(numeric - slope) <= atol + rtol * max(abs(numeric), abs(slope)):

@@ -1,23 +1,40 @@
-"""Warns if a resume gives the values of a job with one rank to several ranks."""
+"""Finds the random generators that a job with one rank has saved, and several ranks would share."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from numbers import Number
 
-from mpidl.log import logger
+import numpy as np
+
+MERSENNE_WORDS = 625  # in `random.getstate()`
+TORCH_STATE_BYTES = 5056  # of `torch.get_rng_state()`
 
 
-def warn_of_copied_values(values: Mapping[str, object], saved_ranks: int, ranks: int) -> None:
-    """Name the values that may belong to one rank, such as the state of its generator.
+def describe_copied_generators(values: Mapping[str, object], saved_ranks: int, ranks: int) -> str:
+    """Return the problem if each rank would get the same generator state; otherwise "".
 
-    With several saved ranks, a comparison shows which values are common. Single numbers and strings
-    are mostly steps and names, and get no warning.
+    With several saved ranks, a comparison has already shown which values are common.
     """
-    names = [name for name, value in values.items() if not isinstance(value, Number | str | None)]
-    if names and saved_ranks == 1 < ranks:
-        logger.warning(
-            f"all {ranks} ranks get the same {', '.join(map(repr, names))}, because one rank has "
-            "saved the values\n  what to do: if the ranks need different values, as for random "
-            "generators, save the number of ranks too, and restore them only if it is unchanged"
-        )
+    if not saved_ranks == 1 < ranks:
+        return ""
+    names = [repr(name) for name, value in values.items() if _has_generator_state(value)]
+    if not names:
+        return ""
+    return (
+        f"one rank has saved the state of a random generator in {', '.join(names)}, from which "
+        f"all {ranks} ranks would draw the same numbers"
+    )
+
+
+def _has_generator_state(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return "bit_generator" in value or any(map(_has_generator_state, value.values()))
+    if isinstance(value, np.ndarray):
+        return value.dtype == np.uint8 and value.shape == (TORCH_STATE_BYTES,)
+    if not isinstance(value, list | tuple):
+        return False
+    if len(value) == 5 and isinstance(value[0], str) and value[0] == "MT19937":
+        return True  # of `numpy.random.get_state()`
+    if len(value) == 3 and isinstance(value[1], list | tuple) and len(value[1]) == MERSENNE_WORDS:
+        return isinstance(value[0], int)
+    return any(map(_has_generator_state, value))

@@ -14,7 +14,7 @@ from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.optim import Optimizer
 from mpidl.step import passes_per_rank
-from mpidl.sync import AnyStrategy
+from mpidl.sync import AnyStrategy, Zero
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.optimizer_step import OptimizerStep
@@ -98,6 +98,9 @@ class BackwardPasses:
         if start == 0:  # the first layer comes last
             self._accumulator.advance()
             self.done += 1
+            if self.done == self.count and isinstance(self.strategy, Zero):
+                parameters = self.strategy.parameters  # a module may add gradients later
+                parameters._are_gradients_sent = not parameters.bindings
 
     def _send(self, start: int, stop: int) -> None:
         self._scale(start, stop)
@@ -116,6 +119,7 @@ class BackwardPasses:
         elif not self.done:  # `backward` had no callback, so nothing has been sent yet
             self._weigh(self.samples)
             self._scale(0, self.strategy.parameters.length)
+        self.strategy.parameters._are_gradients_sent = False
         self.done = 0
         self.weight.value = self.weight.samples = None
 

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+import numpy as np
 from msgspec.structs import replace
 
-from mpidl.backend import Array
 from mpidl.checkpoint import Snapshot
-from mpidl.collectives import broadcast
+from mpidl.collectives import all_reduce, broadcast
 from mpidl.comm import mpi, objects, phases
 from mpidl.comm.context import Context
 from mpidl.comm.resources import RunResources
@@ -24,7 +23,7 @@ from mpidl.errors import ConfigError, NumericsError
 from mpidl.fleet import ranks
 from mpidl.fleet.gradients import BackwardPasses, StepUnlessIdle
 from mpidl.fleet.safeguards import LoopSafeguards
-from mpidl.fleet.saving import STEPS, LoopCheckpoints, configure_loop, name_optimizer
+from mpidl.fleet.saving import PASSES, STEPS, LoopCheckpoints, configure_loop, name_optimizer
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.modeling.build import build_strategy, localize_batch_norm
@@ -40,7 +39,7 @@ from mpidl.nn.ranks import describe_joined_norms, list_joined_norms, state_arith
 from mpidl.optim import Optimizer, RunState, Stateful
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.dynamic_parameters import DynamicParameters
-from mpidl.train.step.guard import LoopReplica, ReplicaGuard
+from mpidl.train.step.guard import EARLY_STEP, LoopReplica, ReplicaGuard
 from mpidl.train.step.shared_state import SharedState
 
 
@@ -50,28 +49,29 @@ def _check_clip_norm(clip_norm: float) -> None:
         raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
 
 
-def _warn_if_scalings_differ(normalization: Normalization | None, context: Context) -> None:
+def _require_equal_scalings(normalization: Normalization | None, context: Context) -> None:
     if context.size == 1:
         return
     checksums = checksum_normalization(normalization)
     first = context.bcast_object(checksums, dict[str, int])
     text = describe_differences(checksums or first, context)  # only rank 0 needs to pass it
-    if text and context.is_root:
-        logger.warning(
-            f"the ranks train one model with different scalings, and only rank 0's is saved: {text}"
-            "\n  what to do: compute the mean and the standard deviation over the samples of all "
-            "ranks, as Normalization.from_dataset does"
+    if text:
+        raise ConfigError(
+            f"the ranks must train their model with the same scaling: {text}",
+            option="normalization",
+            remedy="compute the mean and the standard deviation over the samples of all ranks, as "
+            "Normalization.from_dataset does",
+            agreed=True,
         )
 
 
 def _initialize(model: Model, seed: int) -> dict[str, int] | None:
-    """Initialize a model if its values are zero. If that has happened, return their checksums."""
+    """Initialize the unset arrays. Return the checksums of a deep model that had only such."""
     parameters = model.parameters
-    was_blank = parameters.untouched and not model.ops.xp.any(parameters.values)
-    parameters.initialize_if_untouched(seed)
-    if was_blank and model.ops.xp.any(parameters.values):
-        return checksum_parameters(model)
-    return None
+    is_deep = sum(len(slot.spec.shape) > 1 for slot in parameters.slots.values()) > 1
+    is_new = is_deep and parameters.slots.keys() <= {*parameters._list_unset(with_defaults=True)}
+    parameters._begin_training(seed)
+    return checksum_parameters(model) if is_new else None
 
 
 @dataclass
@@ -147,13 +147,14 @@ class LoopNetwork:
             self.settings.chosen.check(self.settings.options, run)
             check_normalization(describer.normalization, model)
             _check_clip_norm(clip_norm)
-        _warn_if_scalings_differ(describer.normalization, self.context)
+        _require_equal_scalings(describer.normalization, self.context)
         self.model = model
         self.optimizer = optimizer
         self._has_stated_arithmetic = False
         self._describer = describer
         self.position: LoopPosition | None = None
         self._served_steps = 0
+        self._updates = 0  # of this job
         self.automatic_start = _initialize(model, seed)
         values = model.parameters.values.copy()  # the strategy may move the parameters
         self._resources = RunResources()
@@ -208,6 +209,11 @@ class LoopNetwork:
             steps = count_warmup_steps(self.settings, 1, max(total_steps, 1), name)
             self.strategy._set_warmup_steps(steps)
 
+    def set_epoch_steps(self, steps: int) -> None:
+        """Give a warmup that counts epochs their length."""
+        if self.settings._start_epoch or self.settings.warmup_epochs:
+            self.strategy._set_warmup_steps(count_warmup_steps(self.settings, steps, steps))
+
     @property
     def is_closed(self) -> bool:
         return self.strategy.group.is_freed
@@ -247,6 +253,7 @@ class LoopNetwork:
         """Reseed random layers such as dropout for the next micro-batch of `step`."""
         self.step = step
         self._shared.begin(step, self.passes.done, self.passes.count)
+        self.model.runtime._count_passes()
 
     def update(self, local: StepScalars, lr: float) -> StepScalars:
         """Take a step; see `DistributedOptimizer.step`."""
@@ -254,9 +261,9 @@ class LoopNetwork:
             self.checkpoints.lock.before_step()
         self._state_arithmetic()
         self.safeguards.before_step(lr)
+        if not self._updates:
+            self._require_count()
         self.passes.finish(local.count)
-        if not self.step and self.context.is_root:
-            self._warn_if_count_missing()
         if self._lacks_length:
             self._lacks_length = False
             logger.notice(
@@ -273,6 +280,9 @@ class LoopNetwork:
             position.has_stepped = True
             position.has_save_request |= bool(sums.due)
         self._dynamic.end_step()
+        self._updates += 1
+        if self._updates == EARLY_STEP:
+            self._guard.check(self.step + 1)
         self.safeguards.sample_weights()
         if isinstance(self.strategy, SynchronousStrategy):
             stops.record(sums.stop)
@@ -280,16 +290,17 @@ class LoopNetwork:
         phases.note_step(self.optimizer, lr, None if position is None else position.reached)
         return StopScalars(**vars(sums)) if sums.stop and position is not None else sums
 
-    def _warn_if_count_missing(self) -> None:
-        """Warn if optimizer moments were loaded without the matching step count."""
+    def _require_count(self) -> None:
+        """Raise ConfigError if optimizer moments were loaded without their step count."""
         optimizer = self.optimizer
         fresh = optimizer.count or not any(optimizer.decay_rates)
         if not fresh and any(
             bool(self.model.ops.xp.any(moment)) for moment in optimizer.state.values()
         ):
-            logger.notice(
+            raise ConfigError(
                 "the optimizer has nonzero moments but a step count of 0, so its bias correction "
-                "is wrong: set optimizer.optimizer.count, or use its save and resume"
+                "would be wrong",
+                remedy="set optimizer.optimizer.count, or use the optimizer's save and resume",
             )
 
     def claim_steps(
@@ -301,7 +312,7 @@ class LoopNetwork:
         self._state_arithmetic()  # rank 0 may get no step
         safeguards = self.safeguards
         safeguards.check_weights()
-        safeguards.share()
+        self._share_listening()
         if self.context.rank >= strategy.workers:
             stops.defer_signals()  # a server never reaches `should_stop` in the loop's body
         strategy._must_cancel = must_cancel
@@ -317,11 +328,20 @@ class LoopNetwork:
                 safeguards.check_weights()
         finally:
             stops.apart = False
-            safeguards.check_weights()  # after a `break`
+            safeguards.compare_weights()  # after a `break`, where Python would ignore an error
             batch_listeners.discard(safeguards.check_sampler)
             strategy.end_epoch()
             strategy._must_cancel = bool
             safeguards.record_weights()
+
+    def _share_listening(self) -> None:
+        """Catch the stop signals on all ranks if any rank calls `should_stop`. Collective."""
+        listeners = np.array([stops.is_listening], np.int64)
+        all_reduce(listeners, comm=self.strategy.group, name="checks of the loop")
+        if listeners[0]:
+            stops.defer_signals()
+        else:
+            stops.release_signals()
 
     def _serve(self, strategy: AsynchronousStrategy) -> None:
         first = self._served_steps if self.position is None else self.position.step
@@ -348,7 +368,7 @@ class LoopNetwork:
         self.safeguards.record_weights()
         asked = sums.stop
         if isinstance(self.strategy, AsynchronousStrategy):
-            self.safeguards.share()
+            self._share_listening()
             asked = objects.largest(self.context.comm, stops.requested)
         stops.agreed |= bool(asked)
 
@@ -374,36 +394,30 @@ class LoopNetwork:
         step: int,
         state: RunState,
         finish: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Write the synchronized network; see `LoopCheckpoints.write`. Collective."""
-        state.set_numbers(own=True, **{STEPS: self.step})
-        with self._using_one_replica(step):
-            state = self._shared.complete(state)
-            self.checkpoints.write(path, step, state, finish)
+    ) -> NumericsError | None:
+        """Write the synchronized network; see `LoopCheckpoints.write`. Collective.
 
-    @contextmanager
-    def _using_one_replica(self, step: int) -> Iterator[None]:
-        """Compare the replicas. If they differ, all ranks have rank 0's within the block."""
-        arrays: list[Array] = []
+        Returns:
+            The error to raise after the save, if the replicas differed. All now equal rank 0's.
+        """
+        state.set_numbers(own=True, **{STEPS: self.step})
+        if passes := self.model.runtime._pass_count:
+            state.set_numbers(own=True, **{PASSES: passes})
+        difference = None
         try:
             self._guard.check(step, synchronized=True)
         except NumericsError as error:
-            if self.context.is_root:
-                logger.warning(f"the replicas differ, and only rank 0's is saved: {error}")
-            arrays = [self.model.parameters.values, self.model.parameters.state]
-        originals = [array.copy() for array in arrays]
-        try:
-            for array in arrays:  # each rank writes a part of it
-                broadcast(array, comm=self.strategy.group, name="parameters")
-            yield
-        finally:
-            for array, original in zip(arrays, originals, strict=True):
-                array[...] = original
+            difference = error
+            for array in (self.model.parameters.values, self.model.parameters.state):
+                broadcast(array, comm=self.strategy.group, name="parameters")  # each writes a part
+        self.checkpoints.write(path, step, self._shared.complete(state), finish)
+        return difference
 
-    def restore(self, path: Path, snapshot: Snapshot, *, warns: bool) -> RunState:
+    def restore(self, path: Path, snapshot: Snapshot) -> RunState:
         """Load the network, and return the rest of the run state. Collective."""
-        state, steps = self.checkpoints.restore(path, snapshot, warns=warns)
+        state, steps = self.checkpoints.restore(path, snapshot)
         self.begin(steps)
+        self.model.runtime._count_passes(int(state.take_number(PASSES, 0)))
         self._served_steps = snapshot.meta.step
         self.safeguards.record_weights()
         return state

@@ -79,10 +79,10 @@ class DistributedOptimizer:
     Args:
         optimizer: The optimizer. It is rebound to the parameter shard that the strategy assigns to
             this rank.
-        model: The model. Rank 0's parameters and running statistics are broadcast to all ranks. An
-            uninitialized model is initialized from `seed`.
+        model: The model. Rank 0's parameters and running statistics are broadcast to all ranks.
+            Arrays that the program has not set are initialized from `seed`.
         loss: The training loss, which `save` stores for `mpidl evaluate`.
-        epoch_steps: Steps per epoch, for strategies that count epochs.
+        epoch_steps: Steps per epoch, for strategies that count epochs; `iterate_epochs` sets it.
         micro_batches: Gradient accumulation: the number of backward passes per `step`, summed over
             all ranks. If the ranks do not divide it, each runs one pass.
         seed: Seed for the strategy's random choices and for random layers such as dropout.
@@ -232,8 +232,8 @@ class DistributedOptimizer:
             Divide `loss` and `correct` by `count` to get means.
 
         Raises:
-            ConfigError: Fewer backward passes have run than `micro_batches` requires, or the
-                strategy needs a loop over `iterate_steps`.
+            ConfigError: Fewer backward passes have run than `micro_batches` requires, `lr` is
+                negative, or the strategy needs a loop over `iterate_steps`.
         """
         self._loop_network.require_open()
         lr, count, loss, correct = map(as_number, (lr, count, loss, correct))
@@ -338,7 +338,6 @@ class DistributedOptimizer:
         """Write a checkpoint for bit-exact resuming, in the format of `mpidl train`. Collective.
 
         The file has checksums and is written atomically. Saving does not affect the training.
-        If the replicas differ, a warning names the tensor, and rank 0's parameters are saved.
         A save to the folder of `iterate_epochs` includes `loop_values`.
 
         Args:
@@ -354,20 +353,24 @@ class DistributedOptimizer:
 
         Raises:
             CheckpointError: On all ranks, if the file cannot be written.
-            NumericsError: On all ranks, if a parameter is not finite.
+            NumericsError: On all ranks, if a parameter is not finite; or after saving rank 0's
+                parameters, if the replicas differ.
             ConfigError: A value has an unsupported type, or an asynchronous `iterate_steps` loop is
                 in progress.
         """
         return self._loop_state.save(Path(path), step, keep, values, self.synchronize)
 
-    def resume(self, path: str | Path) -> Resumed | None:
+    def resume(self, path: str | Path, *, accept_changes: bool = False) -> Resumed | None:
         """Load a checkpoint written by `save`, on any number of ranks. Collective.
 
-        A warning names the first difference in the layers or in the normalization. From the folder
-        of `iterate_epochs`, this also restores `loop_values`, unless that loop is running.
+        From the folder of `iterate_epochs`, this also restores `loop_values`, unless that loop is
+        running.
 
         Args:
             path: The path given to `save`. From a directory, the newest intact file is loaded.
+            accept_changes: Resume from a directory although the layers, the normalization or the
+                names in `others` differ. A single file is always loaded, but `save` then replaces
+                it only with this argument.
 
         Returns:
             The saved step and values, or None if there is no checkpoint yet.
@@ -376,7 +379,7 @@ class DistributedOptimizer:
             CheckpointError: On all ranks, if the file is corrupt or belongs to another model or
                 optimizer.
         """
-        return self._loop_state.resume(Path(path))
+        return self._loop_state.resume(Path(path), accept_changes=accept_changes)
 
 
 @overload

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from mpidl.comm import mpi
@@ -12,7 +12,6 @@ from mpidl.config import SyncConfig
 from mpidl.distributed import groups
 from mpidl.errors import ConfigError
 from mpidl.fleet.stopping import stops
-from mpidl.log import logger
 from mpidl.modeling.build import build_strategy
 from mpidl.nn import FlatParameters
 from mpidl.sync import AllReduce, RunInfo
@@ -37,7 +36,7 @@ TUNING_FLAGS = {
     "use_hierarchical_allreduce",
     "without_graph_optimization",
 }
-_ALWAYS_ON = {"find_unused_parameters", "fuse_all_reduce_ops", "without_graph_optimization"}
+
 ALTERNATIVES = {
     "a_sync": _PORT + 'fleet.init("parameter_server")',
     "adaptive_localsgd": _PORT + 'fleet.init("local_sgd")',
@@ -100,17 +99,6 @@ def check_paddle_flags(flags: Mapping[str, Any], ranks: int) -> None:
                 option=name,
                 remedy=ALTERNATIVES.get(name, "remove it, to train with plain data parallelism"),
             )
-        if value and name in TUNING_FLAGS - _ALWAYS_ON:
-            _warn_of_ignored_flag(name)
-
-
-@cache
-def _warn_of_ignored_flag(name: str) -> None:
-    if mpi.load().COMM_WORLD.Get_rank() == 0:
-        logger.warning(
-            f"DistributedStrategy.{name} is ignored, which affects only the speed; tune the "
-            "all-reduce with the options of fleet.init, such as bucket_mib"
-        )
 
 
 def _is_harmless(name: str, value: Any, ranks: int) -> bool:

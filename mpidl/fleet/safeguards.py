@@ -1,17 +1,14 @@
-"""Warns of code in a custom loop that means something else under its strategy."""
+"""Stops a custom loop whose code would mean something else under its strategy."""
 
 from __future__ import annotations
 
-from enum import IntEnum
-
 import numpy as np
 
-from mpidl.collectives import all_reduce
 from mpidl.collectives.schedule import segments
 from mpidl.data import LaneSampler
-from mpidl.fleet.stopping import stops
+from mpidl.errors import ConfigError
 from mpidl.log import logger
-from mpidl.sync import AnyStrategy
+from mpidl.sync import AnyStrategy, Zero
 
 ROUNDING = 1e-12  # by which a schedule that ends at 0 may miss it
 # The weights are compared in the first steps, and then at this interval. As a prime, it also
@@ -20,19 +17,10 @@ COMPARE_EVERY = 17
 CHUNK = 1 << 22  # elements; PyTorch copies them to sum in 64 bits
 
 
-class LoopMistake(IntEnum):
-    """The subjects of the warnings."""
-
-    NEGATIVE_RATE = 0
-    SERVER_SAMPLES = 1
-    DISCARDED_CHANGE = 2
-
-
 class LoopSafeguards:
     """The checks of one optimizer's loop.
 
-    Only rank 0 logs, once for each mistake. An asynchronous strategy may give that rank no step, so
-    `share` passes on what the other ranks have found.
+    Asynchronous ranks do not meet in their steps, so the rank that finds a mistake raises alone.
 
     Args:
         name: The name of the strategy.
@@ -41,16 +29,18 @@ class LoopSafeguards:
     def __init__(self, strategy: AnyStrategy, name: str) -> None:
         self._strategy = strategy
         self._name = name
-        self._mistakes: set[LoopMistake] = set()
         self._has_noted_range = False
+        self._is_change_lost = False
         self._steps = 0
         # `Strategy._master_copy_version`, and a checksum
         self._weights: tuple[int, int] | None = None
 
     def note_range(self, steps: int, workers: int) -> None:
         """Log once that the numbers of `iterate_steps` exceed its argument."""
-        if steps and workers > 1 and not self._has_noted_range and self._strategy.context.is_root:
-            self._has_noted_range = True
+        if not steps or workers == 1 or self._has_noted_range:
+            return
+        self._has_noted_range = True
+        if self._strategy.context.is_root:
             logger.notice(
                 f"with {self._name}, iterate_steps({steps}) divides the numbers 0 to "
                 f"{steps * workers - 1} among {workers} workers; for a schedule, use "
@@ -60,13 +50,27 @@ class LoopSafeguards:
     def check_sampler(self, sampler: LaneSampler) -> None:
         """Check the sampler of a batch that a worker draws beside parameter servers."""
         if sampler.size == self._strategy.context.size:
-            self._report(LoopMistake.SERVER_SAMPLES)
+            raise ConfigError(
+                f"the sampler divides the samples among all {sampler.size} ranks, but a parameter "
+                "server does not train on its part",
+                remedy="use optimizer.iterate_epochs, or give each worker a sampler with "
+                "rank=fleet.worker_index() and size=fleet.worker_num()",
+            )
 
     def before_step(self, lr: object) -> None:
-        """Check the learning rate, and the weights unless the update keeps a change of them."""
+        """Check the learning rate. Take over the loop's changes to the weights, or reject them."""
         if isinstance(lr, int | float) and lr < -ROUNDING:
-            self._report(LoopMistake.NEGATIVE_RATE)
-        if self._strategy.shard is not self._strategy.parameters:
+            remedy = "correct the schedule; to maximize, negate the gradient of the loss"
+            if self._has_noted_range:
+                remedy = (
+                    "iterate_steps(n) counts to n times the workers, so compute the rate from "
+                    "number // fleet.worker_num(), or use optimizer.iterate_epochs"
+                )
+            raise ConfigError(f"the learning rate must not be negative, got {lr:g}", remedy=remedy)
+        strategy = self._strategy
+        if isinstance(strategy, Zero):
+            strategy._adopt_values()
+        elif strategy.shard is not strategy.parameters:
             self.check_weights()
         self._weights = None
         self._steps += 1
@@ -79,22 +83,31 @@ class LoopSafeguards:
     def record_weights(self) -> None:
         """Note the weights that the strategy hands to the loop, if it has its own copy."""
         assignments = self._strategy._master_copy_version
-        if assignments is None or LoopMistake.DISCARDED_CHANGE in self._mistakes:
+        if assignments is None:
             return
         if self._weights is None or self._weights[0] != assignments:
             self._weights = assignments, self._compute_checksum()
 
     def check_weights(self) -> None:
-        """Compare the weights with the recorded ones, before the strategy overwrites them."""
+        """Raise ConfigError if the loop has changed weights that the strategy will overwrite."""
+        self.compare_weights()
+        if self._is_change_lost:
+            self._is_change_lost = False
+            raise ConfigError(
+                f"the loop has changed the model's weights, but {self._name} keeps its own copy, "
+                "and would discard that change",
+                remedy="use allreduce, or change the weights between epochs, and then pass them "
+                "to optimizer.strategy.load_values on all ranks",
+            )
+
+    def compare_weights(self) -> None:
+        """Compare the weights with the recorded ones, for the next `check_weights`."""
         if self._weights is None:
             return
         assignments, checksum = self._weights
         self._weights = None
-        if (
-            assignments == self._strategy._master_copy_version
-            and checksum != self._compute_checksum()
-        ):
-            self._report(LoopMistake.DISCARDED_CHANGE)
+        if assignments == self._strategy._master_copy_version:
+            self._is_change_lost |= checksum != self._compute_checksum()
 
     def _compute_checksum(self) -> int:
         """Return the sum of the weights' bits, which needs no copy from a GPU."""
@@ -104,45 +117,3 @@ class LoopSafeguards:
             for start, stop in segments(dense, CHUNK):
                 checksum += int(parameters.values[start:stop].view(np.int32).sum())
         return checksum
-
-    def share(self) -> None:
-        """Exchange the findings, and whether any rank calls `should_stop`. Collective."""
-        found = [mistake in self._mistakes for mistake in LoopMistake]
-        flags = np.array([*found, stops.is_listening], np.int64)
-        all_reduce(flags, comm=self._strategy.group, name="checks of the loop")
-        for mistake in LoopMistake:
-            if flags[mistake]:
-                self._report(mistake)
-        if flags[-1]:
-            stops.defer_signals()
-        else:
-            stops.release_signals()
-
-    def _report(self, mistake: LoopMistake) -> None:
-        if mistake not in self._mistakes and self._strategy.context.is_root:
-            what, remedy = self._describe(mistake)
-            logger.warning(f"{what}\n  what to do: {remedy}")
-        self._mistakes.add(mistake)
-
-    def _describe(self, mistake: LoopMistake) -> tuple[str, str]:
-        if mistake is LoopMistake.SERVER_SAMPLES:
-            return (
-                f"the sampler divides the samples among all {self._strategy.context.size} ranks, "
-                "but a parameter server does not train on its part",
-                "use optimizer.iterate_epochs, or give each worker a sampler with "
-                "rank=fleet.worker_index() and size=fleet.worker_num()",
-            )
-        if mistake is LoopMistake.DISCARDED_CHANGE:
-            return (
-                f"the loop has changed the model's weights, but {self._name} keeps its own copy, "
-                "and discards that change",
-                "use allreduce, or change the weights between epochs, and then pass them to "
-                "optimizer.strategy.load_values on all ranks",
-            )
-        remedy = "correct the schedule, unless the loop is meant to maximize"
-        if self._has_noted_range:
-            remedy = (
-                "iterate_steps(n) counts to n times the workers, so compute the rate from "
-                "number // fleet.worker_num(), or use optimizer.iterate_epochs"
-            )
-        return "the learning rate is negative, so the step increases the loss", remedy

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -95,6 +95,7 @@ def _spec(model: Model, loss: Loss, config: Config) -> InputSpec:
 
 # Entries and sections of the run state
 VALUES, STEPS, LOOP, LOOP_VALUES = "values", "steps", "loop", "loop_values"
+PASSES = "training_passes"  # since the last update; they select the next dropout masks
 SUFFIX = ".h5"
 
 
@@ -210,20 +211,16 @@ class LoopCheckpoints:
             return None
         return loops.load_for_loop(Path(place), self.context, is_file=is_file, complete=complete)
 
-    def restore(self, path: Path, snapshot: ckpt.Snapshot, *, warns: bool) -> tuple[RunState, int]:
-        """Restore the model, optimizer and strategy. Return the other state and the step count.
-
-        Args:
-            warns: Whether to warn of other layers or another normalization.
-        """
+    def restore(self, path: Path, snapshot: ckpt.Snapshot) -> tuple[RunState, int]:
+        """Restore the model, optimizer and strategy. Return the other state and the step count."""
         # `LoopState` decides which of the per-rank values are lost.
         prefixes = f"{VALUES}.", f"{LOOP_VALUES}."
         local = {n: arrays for n, arrays in snapshot.meta.own.items() if not n.startswith(prefixes)}
         without_values = msgspec.structs.replace(snapshot.meta, own=local)
         with route_messages(logger.notice if self.context.is_root else None):
             self._check(snapshot.meta, set(snapshot.datasets), str(path))
-            compare = partial(self._compare, snapshot.meta, str(path), warns)
-            self.context.on_root(compare, f"comparing the model with {path}")
+            note = partial(_log_normalization, snapshot.meta, str(path))
+            self.context.on_root(note, f"reading the normalization of {path}")
             state = self.arrays.fill([snapshot])
             state = keep_usable(state, without_values, self.sync, self.arrays)
             optimizer_steps = int(state.take_number(STEPS, snapshot.meta.step))
@@ -233,18 +230,6 @@ class LoopCheckpoints:
             unused = [name for name in state.names() if name.startswith("strategy.")]
             log_dropped(unused, "the loop has other settings now")
         return state, optimizer_steps
-
-    def _compare(self, meta: ckpt.Meta, file: str, warns: bool) -> None:
-        """Log what differs between the model and a checkpoint with the same parameter shapes."""
-        if warns and (difference := self.describer.find_difference(meta, file)):
-            logger.warning(
-                f"{file} was saved from another model: {difference}\n"
-                "  what to do: unless you intend this, use the model and the normalization of "
-                "mpidl.load_model(FILE)"
-            )
-        if meta.network is None:
-            for text in _normalization_notices(meta, file):
-                logger.status(text)
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], file: str) -> None:
         """Reject a checkpoint of another model or optimizer, on all ranks."""
@@ -288,15 +273,15 @@ def _find(source: Path) -> str:
     return str(home) if ckpt.list_checkpoints(home) else ""
 
 
-def _normalization_notices(meta: ckpt.Meta, file: str) -> Iterator[str]:
-    """Yield a notice for each field that `mpidl train` normalized, with its mean and std."""
-    spec = ckpt.read_input_spec(meta, file) if meta.inputs else None
+def _log_normalization(meta: ckpt.Meta, file: str) -> None:
+    """Log each field that `mpidl train` normalized, with its mean and std."""
+    spec = ckpt.read_input_spec(meta, file) if meta.inputs and meta.network is None else None
     for field in (*spec.features, *spec.target.fields) if spec else ():
         if {*field.mean} != {0.0} or {*field.std} != {1.0}:
             mean, std = (
                 ", ".join(f"{x:g}" for x in values[:4]) for values in (field.mean, field.std)
             )
-            yield (
+            logger.status(
                 f"the model was trained on {field.name!r} as (value - mean) / std, with mean "
                 f"{mean} and std {std}: normalize it in the same way"
             )

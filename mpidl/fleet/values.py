@@ -34,11 +34,13 @@ class LoopSamples(msgspec.Struct, frozen=True):
         order: The numbers that determine the samples of each step.
         statistics: The manifest's statistics of each field that has any.
         sampled: The number of samples from which the statistics were estimated, if not all.
+        epoch_steps: The length of the epochs that a warmup counts; 0 if the optimizer states it.
     """
 
     order: dict[str, int]
     statistics: dict[str, Statistics] = {}
     sampled: int | None = None
+    epoch_steps: int = 0
 
 
 class StoredLoop(msgspec.Struct, frozen=True):

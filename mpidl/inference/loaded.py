@@ -396,7 +396,6 @@ class LoadedRun(LoadedModel):
         model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state
         for name in filter(trained.is_external, trained.state_slots):
             model.parameters.assign(name, trained.value(name))
-        model.parameters.untouched = False
         load_python_state(model, python_state_of(self.model))
         return model
 

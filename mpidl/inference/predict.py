@@ -39,6 +39,7 @@ from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.skip_path import network_inputs
+from mpidl.nn.ownership import borrowing
 from mpidl.pretrained.processor import Processor
 from mpidl.step import StepContext
 from mpidl.task import InputSpec, Task
@@ -257,7 +258,8 @@ class Predictor:
             # A module may fail on an empty batch.
             if not len(x) and not self.model.parameters.gathers_in_passes:
                 return np.empty((0, *self.shape), self.task.dtype) if out is None else out
-            outputs = self.ops.to_host(self.through.forward(x)[0])
+            with borrowing:
+                outputs = self.ops.to_host(self.through.forward(x)[0])
             if out is None:
                 return np.array(outputs, self.task.dtype)  # the next pass reuses the memory
             out[...] = outputs

@@ -288,6 +288,7 @@ def model_of_layers(
             part=part,
         )
     model.runtime.precision = precision
+    model.parameters._mark_all_set()  # the caller initializes or loads them
     if not model.parameters.whole.slots and config.frozen:
         what, remedy = (
             "all parameters are frozen, so nothing is left to train",

@@ -34,6 +34,7 @@ from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.logits import padded_logits
 from mpidl.nn.losses.base import RegressionLoss
 from mpidl.nn.model import release_activations
+from mpidl.nn.ownership import borrowing
 from mpidl.optim import RunState
 from mpidl.options import Rate
 from mpidl.step import EPOCH_MEAN
@@ -250,7 +251,7 @@ class _EvaluationPasses:
         task = self.inputs.task
         self.model.runtime.key = 0, EVALUATION, start
         features, targets = self.inputs.features(arrays), self.inputs.targets(arrays)
-        with padded_logits(self.through, self.loss, targets, overwrite=False):
+        with borrowing, padded_logits(self.through, self.loss, targets, overwrite=False):
             outputs, _ = self.through.forward(features)
             result = self.loss(outputs, targets, 1)
         scored = score_outputs(task, self.model.ops, outputs, result, arrays)

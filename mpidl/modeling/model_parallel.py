@@ -22,6 +22,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import BackendError, ConfigError
 from mpidl.nn import Forward, Loss, Model, ModelBackward, RelativeL2Loss
 from mpidl.nn.layer import Shape
+from mpidl.nn.ownership import borrowing
 from mpidl.parallel.loss import DividedRelativeL2
 from mpidl.parallel.pipeline.neighbors import ACTIVATIONS
 from mpidl.parallel.pipeline.schedule import gpipe
@@ -240,7 +241,8 @@ class DividedForward(Forward):
         for position, (index, chunk) in enumerate(steps):
             inputs = self._take(x, edges, index, chunk)
             try:
-                activations, _ = self.model.forward(inputs, chunk=chunk)
+                with borrowing:
+                    activations, _ = self.model.forward(inputs, chunk=chunk)
             except Exception:
                 self._interrupted = x, edges, steps[position:]
                 raise

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from mpidl.backend import Array
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.runtime import GradientsReady as GradientsReady
 from mpidl.nn.runtime import Propagate as Propagate
@@ -31,17 +30,16 @@ class GradientModes:
         self._can_skip = can_skip
         self._earlier: Array | None = None
         self._step_of_write = 0
-        self._has_warned = False
 
-    def warn_if_unused(self) -> None:
-        """Warn once if no optimizer step has followed the latest backward pass."""
-        if self._has_warned or self._step_of_write != self._parameters._updates.steps:
-            return
-        self._has_warned = True
-        logger.warning(
-            "this backward pass replaces the parameter gradients of the previous one\n"
-            "  what to do: pass accumulate=True to add to them, or accumulate=False to replace them"
-        )
+    def require_used(self) -> None:
+        """Raise ConfigError if no optimizer step has followed the latest backward pass."""
+        if self._step_of_write == self._parameters._updates.steps:
+            raise ConfigError(
+                "this backward pass would replace the parameter gradients of another pass that "
+                "was in flight",
+                where="backward",
+                remedy="pass accumulate=True to add to them, or accumulate=False to replace them",
+            )
 
     def write(
         self, propagate: Propagate, dy: Array, ready: GradientsReady | None, *, accumulate: bool

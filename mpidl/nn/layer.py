@@ -21,7 +21,6 @@ import numpy as np
 from mpidl.backend import Array, Ops, Workspace
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.errors import ConfigError, ShapeError
-from mpidl.log import logger
 from mpidl.nn.construction import construction_of, record_attributes, record_calls
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.printing import format_call
@@ -41,11 +40,14 @@ FLAG_ATTRIBUTES = {
 }
 
 
-def warn_of_string_flag(layer: Layer, name: str, value: object) -> None:
-    """Warn if a boolean argument is a string, such as relu="tanh"."""
+def check_flag(layer: Layer, name: str, value: object) -> None:
+    """Raise ConfigError if a boolean argument is a string, such as relu="tanh"."""
     if isinstance(value, str) and value:
-        kind = type(layer).__name__
-        logger.warning(f"{kind}: {name} must be True or False, got {value!r}, which means True")
+        raise ConfigError(
+            f"{name} must be True or False, got {value!r}",
+            where=type(layer).__name__,
+            remedy=f"write {name}=True or {name}=False, without quotes",
+        )
 
 
 def require_opt_in(cls: type, *flags: str) -> None:
@@ -217,7 +219,7 @@ class Layer(ABC):
             )
         if is_builtin(self):
             for argument, attribute in FLAG_ATTRIBUTES.items():
-                warn_of_string_flag(self, argument, getattr(self, attribute, None))
+                check_flag(self, argument, getattr(self, attribute, None))
         elif before is None and not type(self).__module__.startswith("mpidl."):
             record_attributes(self)
         self.ops = ops

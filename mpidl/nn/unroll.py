@@ -13,6 +13,7 @@ from mpidl.errors import ShapeError
 from mpidl.nn.layers.skip_path import SkipPath, outer_dtype
 from mpidl.nn.losses import Loss, LossResult
 from mpidl.nn.model import GradientsReady, Model, ModelBackward
+from mpidl.nn.ownership import borrowing
 from mpidl.nn.specs import Shape
 
 
@@ -22,7 +23,7 @@ class Unrolled:
     Backpropagation goes through all steps: the input gradient of each step is added to the output
     gradients of the earlier steps that produced the input. Layers overwrite parameter gradients, so
     these are accumulated in an extra buffer of the size of the model and become final in the last
-    backward pass. Random masks are the same in all steps.
+    backward pass. If the key of random masks is assigned, all steps have the same masks.
 
     Args:
         model: Maps the latest frames (n, ..., history * channels), newest last, to the next frame
@@ -56,8 +57,8 @@ class Unrolled:
             train: Keep the activations for the backward pass.
 
         Returns:
-            The outputs (n, *output_shape), valid until the next call, and the backward pass, which
-            computes only parameter gradients.
+            The outputs (n, *output_shape) as a new array, and the backward pass, which computes
+            only parameter gradients.
         """
         ops = self.model.ops
         x = ops._accept(x)
@@ -82,7 +83,7 @@ class Unrolled:
         def backward_all(dy: Array, ready: GradientsReady | None = None) -> None:
             self._propagate(passes, ops._accept(dy), ready)
 
-        return outputs, backward_all
+        return outputs if borrowing.depth else outputs.copy(), backward_all
 
     def _shift(self, x: Array, frame: Array, number: int) -> Array:
         """Return the next input: drop the oldest frame and append `frame`."""

@@ -19,6 +19,7 @@ import numpy as np
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.nn import Conv1D, Conv2D, Conv3D, Dense, Forward, GradientsReady, Loss, Model
+from mpidl.nn.ownership import borrowing
 from mpidl.optim import squared_norm
 
 MEASURED = (Dense, Conv1D, Conv2D, Conv3D)
@@ -162,8 +163,9 @@ class ClippedPasses:
             count: Ignored; `batch` is used instead.
             ready: Called when the gradients are final.
         """
-        sums = self._run_batched(self._norms, x, targets) if self._norms else None
-        sums = sums or self._run_per_sample(x, targets)
+        with borrowing:
+            sums = self._run_batched(self._norms, x, targets) if self._norms else None
+            sums = sums or self._run_per_sample(x, targets)
         if ready is not None:
             ready(0, self.model.parameters.length)
         return sums

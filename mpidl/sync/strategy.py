@@ -329,7 +329,7 @@ class Strategy(ABC):
 
     def start(self) -> None:
         """Broadcast rank 0's parameters before the first step. Collective."""
-        self.parameters.initialize_if_untouched(self.run.seed)
+        self.parameters._begin_training(self.run.seed)
         broadcast(self.parameters.values, comm=self.group, name="parameters")
 
     def _describe_arithmetic(self) -> list[str]:
@@ -391,8 +391,8 @@ class Strategy(ABC):
 
     def initialize(self, seed: int) -> None:
         """Initialize the parameters, independently of the number of ranks. Collective."""
+        self.parameters._mark_all_set()
         initialize_together(self.parameters, self.group, self.context, seed)
-        self.parameters._assignments.record_filling()
 
     def values(self) -> Array:
         """Return the full flat parameter buffer. Collective."""

@@ -40,7 +40,6 @@ BACK_REFERENCES = [
     ("config.features", "config.load"),  # the type of the configuration that calls it
     ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
     ("distributed.paddle.spelling", "distributed.paddle.calls"),  # only for Paddle's arguments
-    ("nn.assignments", "nn.parameters"),  # the type of the parameters that own it
     ("nn.copying", "nn.model"),  # the type of the model that calls it
     ("nn.ranks", "nn.model"),  # the type of the model that calls it
     ("nn.runtime", "nn.model"),  # the type of the model that owns it

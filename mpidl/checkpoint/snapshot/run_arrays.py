@@ -355,7 +355,7 @@ class RunArrays:
     def _load(self, whole: dict[str, NDArray[Any]]) -> None:
         """Copy loaded host arrays into the model and the optimizer."""
         to_device = self.model.ops.to_device
-        self.model.parameters._assignments.record_filling()
+        self.model.parameters._mark_all_set()
         if "parameters" in whole:
             self.strategy.load_values(to_device(whole["parameters"]))
         if self.model.parameters.gathers_in_passes:  # discards buckets that were gathered before

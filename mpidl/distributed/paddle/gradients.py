@@ -39,7 +39,6 @@ class PaddleBuckets:
         specs = [ParameterSpec(name, tuple(tensor.shape)) for name, tensor in named.items()]
         spare = StepScalars.NUMBER + 1 + len(specs)
         self._flat = FlatParameters(specs, create_ops("numpy"), self._dtype, spare=spare)
-        self._flat.untouched = False
         self._strategy = make(self._flat, context, RunInfo(ranks=context.size, concurrent=True))
         self.group = self._strategy.group
         self.group.checks_overflow = False  # GradScaler relies on infinite sums

@@ -17,6 +17,7 @@ from mpidl.errors import CheckpointError, ConfigError, MpidlError, ShapeError
 from mpidl.modeling.build import Divide
 from mpidl.modeling.handbuilt.layers import MANAGED, describe_network, find_value_difference
 from mpidl.modeling.handbuilt.values import decode_argument
+from mpidl.nn.layer import FLAG_ATTRIBUTES
 from mpidl.task import Task
 from mpidl.usercode.allowed import NO_CHECKSUM, find_code
 from mpidl.usercode.code import explain
@@ -74,6 +75,8 @@ def construct_layers(network: StoredNetwork, classes: LayerClasses) -> list[nn.L
             if name not in call.signature.parameters:
                 raise TypeError(f"{stored.class_name} has no argument {name!r}")
             call.arguments[name] = decode_argument(tree, construct)
+            if name in FLAG_ATTRIBUTES and not stored.is_custom:  # a file may have any true value
+                call.arguments[name] = bool(call.arguments[name])
         layer = built[index] = kind(*call.args, **call.kwargs)
         # Repeated references could otherwise describe a tree of exponential size.
         if any(islice(layer.walk(), len(network.layers), None)):
@@ -116,6 +119,7 @@ def rebuild_network(
         what = f"the saved layers cannot be constructed: {explain(error)}"
         raise CheckpointError(what, remedy=SAME_CODE) from error
     model.runtime.precision = precision
+    model.parameters._mark_all_set()  # the caller loads them
     if divide is None and (difference := _find_mismatch(model, network, meta)):
         if shape != network.input_shape:
             what = f"the model does not support samples of shape {shape}: {difference}"

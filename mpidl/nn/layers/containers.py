@@ -13,8 +13,7 @@ import numpy as np
 
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.basic import Nonlinearity
-from mpidl.errors import ShapeError
-from mpidl.log import logger
+from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn.fields import FieldBatch as FieldBatch
 from mpidl.nn.layer import (
     Backward,
@@ -526,9 +525,8 @@ class PerField(Concat):
     ) -> None:
         super().__init__([Sequential(branches[name]) for name in fields], list(fields))
         if unknown := [name for name in branches if name not in fields]:
-            logger.warning(
-                f"PerField: the branches {unknown} are ignored, because they have no field"
-            )
+            what = f"the branches {unknown} have no field; the fields are {list(fields)}"
+            raise ConfigError(what, where="PerField", remedy="rename or remove these branches")
         self._shapes = list(fields.values())
         self._ends = list(accumulate(map(prod, self._shapes)))
         inner = [[layer for layer in part.walk() if layer.takes_ids] for _, part in self.parts]

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Array, Ops
 from mpidl.errors import ConfigError, nearest
-from mpidl.log import logger
-from mpidl.nn.layer import Backward, Layer, Shape, warn_of_string_flag
+from mpidl.nn.layer import Backward, Layer, Shape, check_flag
 from mpidl.nn.layers.activation import check_activation
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.runtime import Activated, Runtime
@@ -70,12 +68,15 @@ class Dense(Layer):
                 "but the two sizes must be equal",
                 remedy="set units to the vocabulary size of the embedding",
             )
-        warn_of_string_flag(self, "relu", relu)
+        check_flag(self, "relu", relu)
         if isinstance(init, str) and init and init not in INITIALIZERS:
-            logger.warning(f"Dense: unknown init={init!r}; {nearest(init, INITIALIZERS)}")
+            raise ConfigError(
+                f"unknown init={init!r}", where="Dense", remedy=nearest(init, INITIALIZERS)
+            )
         if relu:
             if activation not in (None, "relu"):
-                logger.warning(f"Dense: activation={activation!r} is ignored, because relu is set")
+                what = f"relu=True cannot be combined with activation={activation!r}"
+                raise ConfigError(what, where="Dense", remedy="remove one of them")
             activation = "relu"
         if activation is not None:
             check_activation(activation)
@@ -244,11 +245,3 @@ class Dense(Layer):
         self.ops.matmul(aligned_dy.T, rows, table, accumulate=True)
         if dbias is not None:
             self.ops.column_sums(self.ops.xp.ascontiguousarray(dy), dbias)
-
-
-def is_linear_model(layers: Sequence[Layer]) -> bool:
-    """Return whether the layers are one `Dense` without an activation, apart from `Flatten`."""
-    computing = [layer for layer in layers if layer.kind != "flatten"]
-    if len(computing) != 1 or not isinstance(dense := computing[0], Dense):
-        return False
-    return not (dense.has_relu or dense.activation)

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from mpidl.backend import Array, Ops, Workspace
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn.specs import Shape
 
 PAD_MODES = "zeros", "circular", "reflect"
@@ -17,14 +16,10 @@ SAME = "same", "zero", "zeros", "constant"  # the strings that `pad` accepts
 
 def check_pad_name(name: str, widths: Shape, where: str) -> None:
     """Reject a string for `pad` that does not mean "same", unless the kernel needs no padding."""
-    if name.lower() in SAME:
-        return
-    what = f'pad must be "same" or a width, got {name!r}'
-    if not any(widths):
-        logger.warning(f"{where}: {what}; this kernel gets no padding")
+    if name.lower() in SAME or not any(widths):
         return
     raise ConfigError(
-        what,
+        f'pad must be "same" or a width, got {name!r}',
         where=where,
         option="pad_mode",
         remedy='choose the boundary with pad_mode="circular" or "reflect", or no padding with '

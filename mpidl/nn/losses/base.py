@@ -17,13 +17,14 @@ from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn.arguments import has_real_dtype, move_to_backend
 from mpidl.nn.divisors import open_records, record_scale
 from mpidl.nn.layer import Runtime, require_opt_in
+from mpidl.nn.ownership import borrowing, copy_result
 from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section
 
 
 @dataclass(frozen=True)
 class LossResult:
-    """The gradient and summed metrics of one micro-batch, valid until the loss is called again.
+    """The gradient and summed metrics of one micro-batch.
 
     The sums are computed on access, so that the backward pass need not wait for the GPU.
 
@@ -216,11 +217,17 @@ class Loss(ABC):
         scale = self.gradient_scale / max(as_number(global_count), 1)
         if open_records:
             record_scale(scale)
-        if self.ops.name != "cupy":
-            return self.compute(outputs, targets, scale)
-        self.ops._check_indices()  # of earlier steps, for a loop that never reads a loss
+        is_on_gpu = self.ops.name == "cupy"
+        if is_on_gpu:
+            self.ops._check_indices()  # of earlier steps, for a loop that never reads a loss
         result = self.compute(outputs, targets, scale)
-        vars(result)["_ops"] = self.ops
+        fields = vars(result)
+        if is_on_gpu:
+            fields["_ops"] = self.ops
+        if not borrowing.depth:
+            for name in ("gradient", "losses", "correct_mask", "known_mask", "weight"):
+                if fields[name] is not None:
+                    fields[name] = copy_result(fields[name], self.ops)
         return result
 
     @abstractmethod

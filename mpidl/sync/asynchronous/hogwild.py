@@ -188,6 +188,8 @@ class Hogwild(AsynchronousStrategy):
         return self._corrections.describe(self.optimizer, divides=True, nodes=self.group.node_count)
 
     def apply_gradients(self, lr: float, update: Update) -> None:
+        if self.group.node_count > 1:  # only claimed steps lead to averages between the nodes
+            self._require_claim()
         nodes = self._corrections.node_factor(self.group.node_count)
         rate = lr * self._corrections.rate_factor(self.optimizer) * nodes / self.workers
         if self.options.sparse:
@@ -203,18 +205,8 @@ class Hogwild(AsynchronousStrategy):
             return
         self.staleness[self._node_counters.count_update() - self._seen] += 1
         if not self._is_claimed:
-            self._continue_plain_loop()
+            self._read_shared()  # for a loop that does not call `next_step`
         self._is_claimed = False
-
-    def _continue_plain_loop(self) -> None:
-        """Fetch the parameters for a loop that does not call `next_step`."""
-        self._read_shared()
-        if self.group.node_count > 1 and self.context.is_root and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "in this loop, hogwild averages the nodes only in synchronize\n"
-                "  what to do: take the steps in a loop over optimizer.iterate_steps(n)"
-            )
 
     def _apply_nonzero(self, rate: float) -> None:
         """Take a step of plain SGD that writes only to elements with a gradient."""

@@ -186,7 +186,6 @@ class GradientBuffer:
             "float64" if any(tensor.dtype in WIDE for tensor in tensors) else "float32",
             spare=StepScalars.NUMBER + 2 + 2 * len(tensors),
         )
-        parameters.untouched = False
         run = RunInfo(ranks=context.size, host_memory=on_host, mixed=mixed, concurrent=True)
         with context.fail_together("setting up the strategy"):
             settings.chosen.check(settings.options, run)

@@ -16,6 +16,7 @@ from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.modeling.model_parallel import RankSamples
 from mpidl.nn import Loss, LossResult, Model, ModelBackward
+from mpidl.nn.ownership import borrowing
 from mpidl.optim import Optimizer
 from mpidl.parallel.loss import divide_loss
 from mpidl.parallel.pipeline.neighbors import ACTIVATIONS, GRADIENTS
@@ -192,7 +193,8 @@ class PipelinePasses(BatchPasses):
             self.neighbors.take(inputs, (stage - 1) % ranks, ACTIVATIONS, number)
         else:  # layers keep their inputs, and the next micro-batch comes into the loader's memory
             inputs[...] = self.samples.take_inputs(x)
-        outputs, backward = self.step.model.forward(inputs, train=True, chunk=chunk)
+        with borrowing:
+            outputs, backward = self.step.model.forward(inputs, train=True, chunk=chunk)
         gradient = self._buffer("gradient", action, outputs.shape)
         if stage < last:
             after, number = (stage + 1) % ranks, self._message_id(stage, index)
@@ -200,7 +202,8 @@ class PipelinePasses(BatchPasses):
             self.neighbors.expect(gradient.shape, gradient.dtype, after, GRADIENTS, number)
             return _Flight(backward, gradient, StepScalars())
         parts = self.division.sequence.size
-        result = self.step.loss(outputs, self.samples.take_targets(targets), divisor * parts)
+        with borrowing:
+            result = self.step.loss(outputs, self.samples.take_targets(targets), divisor * parts)
         gradient[...] = result.gradient
         return _Flight(backward, gradient, self._scalars(result, len(targets)))
 

@@ -15,6 +15,7 @@ from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.nn.logits import padded_logits
+from mpidl.nn.ownership import borrowing
 from mpidl.nn.parameters import Storage
 from mpidl.nn.runtime import Activations
 from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache, find_capture_obstacle, located
@@ -115,8 +116,9 @@ class MicroBatchRunner:
         is_usual = "forward" not in vars(model)  # a program may have wrapped that method
         if self._lean is not None and is_usual and len(x) and x.shape[1:] == model.input_shape:
             x = model._prepare_input(x, takes_ids=model.takes_ids)
-            return self._lean.run(x, targets, count, ready, lambda: phases.enter("backward"))
-        with padded_logits(self.through, self.loss, targets, overwrite=True):
+            with borrowing:
+                return self._lean.run(x, targets, count, ready, lambda: phases.enter("backward"))
+        with borrowing, padded_logits(self.through, self.loss, targets, overwrite=True):
             outputs, backward = self.through.forward(x, train=True)
             result = self.loss(outputs, targets, count)
         self.model.ops.include(phases.enter, "backward")

@@ -1,12 +1,14 @@
 """A job that grows from one rank, and datasets whose order depends on the ranks."""
 
+import random
+
 import numpy as np
 import pytest
 
 from mpidl import create_ops, fleet, nn, optim
 from mpidl.cli.main import main
 from mpidl.data import FieldPart, Reader, ShardWriter
-from mpidl.log import logger
+from mpidl.errors import MpidlError
 from tests.support.data.simulations import read_dataset
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
@@ -18,41 +20,45 @@ def folder(context, tmp_path):
     context.barrier()
 
 
-def run_writer(folder, context, values):
+def run_writer(folder, context, values, confirms=False):
     with ShardWriter(folder, comm=context, append=True) as writer:
-        resumed = writer.resume()
+        resumed = writer.resume(all_ranks=True)[0] if confirms else writer.resume()
         writer.append(x=np.ones((2, 3)))
         writer.commit(**values)
     return resumed
 
 
-def run_loop(folder, context, values):
+def run_loop(folder, context, values, confirms=False):
     fleet.init(comm=context)
     model = nn.Model([nn.Dense(1)], (2,), create_ops("numpy"))
-    model.parameters.initialize(0)
     with fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model) as optimizer:
-        resumed = optimizer.resume(folder)
+        resumed = optimizer.resume(folder, accept_changes=confirms)
         optimizer.save(folder, resumed.step + 1 if resumed else 1, **values)
     return resumed.values if resumed else {}
 
 
-@pytest.mark.parametrize("has_generator", [True, False])
+GENERATORS = {
+    "none": [1.0, 2.0],
+    "numpy": np.random.default_rng(0).bit_generator.state,
+    "nested": {"all": [random.Random(0).getstate()]},
+    "legacy": np.random.RandomState(0).get_state(),
+}
+
+
+@pytest.mark.parametrize("kind", GENERATORS)
 @pytest.mark.parametrize("run", [run_writer, run_loop])
-def test_the_generator_of_one_rank_is_named(run, has_generator, folder, context, monkeypatch):
-    warnings = []
-    monkeypatch.setattr(logger, "warning", warnings.append)
-    values = {"time": 0.5, "name": "a"}
-    if has_generator:
-        values["rng"] = np.random.default_rng(0).bit_generator.state
+def test_the_generator_of_one_rank_is_not_copied_unasked(run, kind, folder, context):
+    values = {"time": 0.5, "rng": GENERATORS[kind]}
     if context.is_root:
         for _ in range(2):
             run(folder / "job", context.alone(), values)
     context.barrier()
-    for _ in range(2):  # the second job has several saved ranks to compare
-        assert run(folder / "job", context, values) == values
-    named = [text for text in warnings if "get the same" in text]
-    assert len(named) == (has_generator and context.is_root)
-    assert all("same 'rng', because" in text for text in named)
+    if kind != "none":
+        with pytest.raises(MpidlError, match="generator in 'rng'"):
+            run(folder / "job", context, values)
+    # The second job has several saved ranks to compare.
+    for confirms in kind != "none", False:
+        np.testing.assert_equal(run(folder / "job", context, values, confirms), values)
 
 
 @pytest.mark.parametrize("has_run", [False, True])

@@ -250,9 +250,7 @@ def test_a_model_that_nobody_has_initialized_learns(context: Any) -> None:
     assert not zeros.parameters.values.any()
 
 
-def test_moments_without_their_steps_are_noted(
-    context: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_moments_without_their_steps_are_rejected(context: Any) -> None:
     """Somebody has filled the state of the optimizer by hand."""
     fleet.init()
     for filled, count in (0.0, 0), (0.1, 0), (0.1, 50):
@@ -260,9 +258,10 @@ def test_moments_without_their_steps_are_noted(
         optimizer = fleet.distributed_optimizer(Adam(model.parameters, model.ops), model)
         optimizer.state["first"][...] = filled
         optimizer.optimizer.count = count
-        for _ in range(2):
-            _, backward = model.forward(np.ones((2, 6), np.float32), train=True)
-            backward(np.ones((2, 3), np.float32), optimizer.on_gradients_ready)
-            optimizer.step(0.1, count=2)
-        noted = capsys.readouterr().err.count("step count of 0")
-        assert noted == (context.is_root and filled > 0 and count == 0)
+        _, backward = model.forward(np.ones((2, 6), np.float32), train=True)
+        backward(np.ones((2, 3), np.float32), optimizer.on_gradients_ready)
+        if filled and not count:
+            with pytest.raises(ConfigError, match="step count of 0"):
+                optimizer.step(0.1, count=2)
+            optimizer.optimizer.count = 1
+        optimizer.step(0.1, count=2)

@@ -240,36 +240,65 @@ def count_messages(context, capsys, *terms):
 
 @pytest.mark.ci("parameter_server")
 @pytest.mark.parametrize("name", ["allreduce", *ASYNCHRONOUS])
-def test_a_loop_is_warned_once_of_its_rate_and_sampler(name, context, capsys):
+def test_a_loop_stops_for_its_rate_or_its_sampler(name, context):
     sampler = data.LaneSampler(SAMPLES, 3, comm=context)
+    errors = ""
     with build(name) as optimizer, closing(data.Loader(data.Reader("data"), sampler)) as loader:
-        for epoch in range(2):
-            for step, batch in zip(optimizer.iterate_steps(5), loader.epoch(epoch), strict=False):
-                learn(optimizer, batch.arrays["x"], 0.01 * (1 - step / 5))
-    counts = count_messages(context, capsys, "numbers 0 to", "is negative", "the sampler")
-    assert counts == [name in ASYNCHRONOUS, name in ASYNCHRONOUS, "server" in name]
+        try:
+            for step in optimizer.iterate_steps(5):
+                learn(optimizer, next(iter(loader.epoch(0))).arrays["x"], 0.01 * (1 - step / 5))
+        except ConfigError as error:
+            errors = error.what
+    errors = context.comm.allreduce(errors)
+    assert bool(errors) == (name in ASYNCHRONOUS)
+    assert not errors or ("the sampler" if "server" in name else "negative") in errors
 
 
 @pytest.mark.ci("zero-after", "async_gossip-between", "parameter_server-loaded")
 @pytest.mark.parametrize("when", ["before", "after", "between", "loaded"])
 @pytest.mark.parametrize("name", ["allreduce", "zero", "local_sgd", *ASYNCHRONOUS])
-def test_a_warning_comes_exactly_if_a_change_is_lost(name, when, context, capsys):
+def test_a_change_of_the_weights_lasts_or_is_an_error(name, when, context):
     def change(*moments):
         if when in moments:
             optimizer.model.parameters.values[0] += 100
 
+    def train():
+        change("between", "loaded")
+        if when == "loaded":
+            optimizer.strategy.load_values(optimizer.model.parameters.values)
+        for _ in optimizer.iterate_steps(3):
+            change("before")
+            learn(optimizer, X, 0.0)
+            change("after")
+
     with build(name) as optimizer:
-        for _ in range(2):
-            change("between", "loaded")
-            if when == "loaded":
-                optimizer.strategy.load_values(optimizer.model.parameters.values)
-            for _ in optimizer.iterate_steps(3):
-                change("before")
-                learn(optimizer, X, 0.0)
-                change("after")
-            optimizer.synchronize()
-    is_lost = weights(optimizer)[0] < 150
-    assert count_messages(context, capsys, "discards") == [is_lost]
+        is_rejected = False
+        try:
+            train()
+        except ConfigError as error:
+            is_rejected = "discard" in error.what
+        is_rejected = context.comm.allreduce(is_rejected) > 0
+    assert is_rejected == (name in ASYNCHRONOUS and name != "hogwild" and when != "loaded")
+    assert is_rejected or weights(optimizer)[0] > 50
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("stage", [1, 2])
+def test_zero_keeps_clipped_weights_and_rejects_an_edit_of_sent_gradients(stage):
+    found = []
+    for name, options in ("allreduce", {}), ("zero", {"stage": stage}):
+        with build(name, **options) as optimizer:
+            values = optimizer.model.parameters.values
+            for _ in range(20):
+                learn(optimizer, X, 0.05)
+                np.clip(values, -0.2, 0.2, out=values)
+            found.append(values.copy())
+            outputs, backward = optimizer.model.forward(X, train=True)
+            backward(outputs, optimizer.on_gradients_ready)
+            with raises(ConfigError, match="already sent") if options else nullcontext():
+                optimizer.model.parameters.gradients *= 0.5
+            optimizer.step(0.0, count=len(X))
+    np.testing.assert_allclose(*found, atol=1e-6)
 
 
 @pytest.mark.ci("True")

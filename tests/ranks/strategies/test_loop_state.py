@@ -99,6 +99,7 @@ def test_a_drawn_loop_loses_nothing(seed, context, restart):
 
 def build(backend="numpy", kind=optim.Adam, **others):
     model = nn.Model([nn.Dense(2), nn.Dense(1)], (3,), fleet.create_ops(backend))
+    model.parameters.initialize(len(others))
     return fleet.distributed_optimizer(kind(model.parameters, model.ops), model, others=others)
 
 
@@ -195,7 +196,6 @@ def test_device_arrays_return_to_the_device():
 def test_networks_resume_from_one_save(context, read_log):
     fleet.init("local_sgd", steps=3, recipe=False)
     with build(kind=optim.SGD) as second, build(head=second) as first:
-        assert "equal weights" in read_log()
         weights = []
         train(first, second, epochs=3, after=lambda _: weights.append(second.values().tobytes()))
     assert context.comm.allgather(weights) == [weights] * 2 and "warning" not in read_log()

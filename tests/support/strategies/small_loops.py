@@ -19,6 +19,7 @@ def in_data_folder(tmp_path, tmp_path_factory, monkeypatch):
 
 def build(rule=optim.SGD, layers=(), **options):
     model = nn.Model([nn.Dense(2), *layers], (3,), fleet.create_ops("numpy"))
+    model.parameters.values[...] = 0
     return fleet.DistributedOptimizer(rule(model.parameters, model.ops), model, **options)
 
 

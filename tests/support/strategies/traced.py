@@ -28,7 +28,6 @@ def build_parameters(length, rank=0, has_tables=False, backend="numpy"):
         specs += [ParameterSpec(name, shape) for name, shape in TABLES.items()]
         specs.insert(2, ParameterSpec("between", (3,)))
     parameters = FlatParameters(specs, mpidl.create_ops(backend), np.float64)
-    parameters.untouched = False
     parameters.values[...] = parameters.ops.to_device(np.arange(parameters.length) % 5 + rank + 1.0)
     if has_tables:
         slots = {name: parameters.slots[name] for name in TABLES}

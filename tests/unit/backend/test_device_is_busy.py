@@ -34,9 +34,7 @@ def test_no_kernel_leaves_half_of_the_device_idle(gpu_ops: Any, name: str, dtype
     layers, classes, shape, given = MODELS[name]
     ops = OutlineOps()
     model = Model(layers(shape[1:], classes), shape[1:], ops, compute_dtype=dtype)
-    model.parameters.untouched = (
-        False  # drawing initial values takes seconds, and nothing reads them
-    )
+    model.parameters._mark_all_set()  # drawing values takes seconds, and nothing reads them
     logits, backward = model.forward(outline(shape, given), train=True)
     result = CrossEntropy(ops)(logits, outline(logits.shape[:-1], np.int64), shape[0])
     backward(result.gradient, None)

@@ -10,7 +10,7 @@ import pytest
 
 from mpidl import data, fleet, nn, optim
 from mpidl.distributed import groups
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, NumericsError
 from mpidl.fleet import ranks, stopping
 from mpidl.fleet.paddle_strategy import check_paddle_flags, require_all_reduce
 from mpidl.fleet.stopping import stops
@@ -23,6 +23,7 @@ PADDLE_OBJECT = type("RoleMaker", (), {"__module__": "paddle"})()
 
 def build(**options):
     model = nn.Model([nn.Dense(1)], (3,), fleet.create_ops("numpy"))
+    model.parameters.values[...] = 0
     sgd = optim.SGD(model.parameters, model.ops, momentum=0.5)
     return fleet.distributed_optimizer(sgd, model, **options)
 
@@ -196,17 +197,28 @@ def test_paddle_is_connected_once_and_its_flags_are_checked_again(monkeypatch):
     assert (len(attached), len(optimizers)) == (4, 3)
 
 
-def test_replicas_that_differ_keep_their_weights_and_rank_0_is_saved(tmp_path, capfd):
+def test_a_save_of_replicas_that_differ_writes_rank_0_and_fails(tmp_path):
     def run(context):
         optimizer = build()
         optimizer.model.parameters.value("dense1.weight")[...] = 1 + context.rank
-        optimizer.save(tmp_path / "run")
-        kept = optimizer.values()[0]
+        with raises(NumericsError, match="only rank 0"):
+            optimizer.save(tmp_path / "run")
+        optimizer = build()
         optimizer.resume(tmp_path / "run")
-        return kept, optimizer.values()[0]
+        return optimizer.values()[0]
 
-    assert run_program((0, 0), run) == [(1, 1), (2, 1)]
-    assert capfd.readouterr().err.count("the replicas differ") == 1
+    assert run_program((0, 0), run) == [1, 1]
+
+
+def test_replicas_that_drift_apart_stop_in_the_first_steps():
+    def run(context):
+        optimizer = build()
+        with raises(NumericsError, match="step 3"):
+            for _ in range(3):
+                optimizer.model.parameters.values[0] += context.rank
+                optimizer.step(0.1, count=1)
+
+    run_program((0, 0), run)
 
 
 def test_settings_that_a_loop_cannot_honor_are_named_once(tmp_path, capfd):
@@ -232,7 +244,7 @@ def test_settings_that_a_loop_cannot_honor_are_named_once(tmp_path, capfd):
         writer.append(x=np.zeros((4, 3)))
     run_program((0, 0), run)
     log = capfd.readouterr().err
-    assert [*map(log.count, ("micro_batches=3", "has no warmup", "epoch_steps=2"))] == [1, 1, 1]
+    assert [*map(log.count, ("micro_batches=3", "has no warmup"))] == [1, 1]
 
 
 def test_a_call_without_a_time_limit_keeps_the_earlier_one(capfd):

@@ -11,7 +11,7 @@ globals().update(
         the_signal_of_one_rank=["one_sided_server-2-numpy"],
         break_ends=["allreduce", "async_gossip"],
         it_saves_within=["allreduce-*", "parameter_server-*"],
-        a_loop_is_warned=["parameter_server", "hogwild"],
-        a_warning_comes=["zero-*", "async_gossip-*", "parameter_server-*"],
+        a_loop_stops=["parameter_server", "hogwild"],
+        a_change_of_the_weights=["zero-*", "async_gossip-*", "parameter_server-*"],
     )
 )

@@ -12,7 +12,7 @@ from mpidl import checkpoint as ckpt
 from mpidl import data, fleet, nn, optim
 from mpidl.comm import phases
 from mpidl.data.schema.field import Statistics
-from mpidl.errors import ConfigError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import outages
 from mpidl.fleet import epochs, ranks, saving
 from mpidl.fleet.values import LoopSamples, LoopValues, StoredLoop, pack_loop_values
@@ -147,18 +147,21 @@ def test_gradients_are_weighted_only_if_all_ranks_give_their_count(counts, expec
         ("hogwild", -1, "counts to n"),
     ],
 )
-def test_a_negative_rate_is_reported_even_if_rank_0_takes_no_step(strategy, lr, remedy, capfd):
+def test_a_negative_rate_is_an_error_even_if_rank_0_takes_no_step(strategy, lr, remedy):
     def run(context):
         fleet.init(strategy)
         with build() as optimizer:
             for _ in optimizer.iterate_steps(2):
                 if strategy == "hogwild" and context.is_root:
                     break
-                optimizer.step(lr, count=1)
+                optimizer.step(abs(lr), count=1)
+                if not remedy:
+                    optimizer.step(lr, count=1)
+                    continue
+                with pytest.raises(ConfigError, match=remedy):
+                    optimizer.step(lr, count=1)
 
     run_program((0, 0), run)
-    log = capfd.readouterr().err
-    assert log.count("is negative") == bool(remedy) and remedy in log
 
 
 @pytest.mark.parametrize("value", [None, "0.8", "unknown", 0.1])
@@ -184,33 +187,20 @@ def test_a_recipe_has_a_warmup_only_in_a_loop_of_known_length():
 
 
 @pytest.mark.parametrize("index", [0, 5, -1])
-def test_a_discarded_change_is_found_in_any_chunk_and_after_any_step(index, monkeypatch, capfd):
+def test_a_discarded_change_is_found_in_any_chunk_and_after_any_step(index, monkeypatch):
     def run(context):
         fleet.init("parameter_server")
         optimizer = build()
-        for number in optimizer.iterate_steps(3):
-            optimizer.model.parameters.values[index] += number == index % 3
-            optimizer.step(0.1, count=1)
+        try:
+            for number in optimizer.iterate_steps(3):
+                optimizer.model.parameters.values[index] += number == index % 3
+                optimizer.step(0.1, count=1)
+        except ConfigError as error:
+            return "discard" in error.what
+        return False
 
     monkeypatch.setattr("mpidl.fleet.safeguards.CHUNK", 4)
-    run_program((0, 0), run)
-    assert capfd.readouterr().err.count("discards that change") == 1
-
-
-# --- epochs ---
-@pytest.mark.parametrize(("staleness", "counts"), [(0, {0, 1}), (1, {1})])
-def test_only_a_server_that_sums_rounds_gives_its_workers_empty_batches(staleness, counts):
-    def run(context):
-        fleet.init("parameter_server", staleness=staleness)
-        optimizer, seen = build(), []
-        for epoch in optimizer.iterate_epochs("data", 5, epochs=1):
-            for _, batch in epoch:
-                context.comm.job.sleep(0.01)
-                optimizer.step(0.1, count=batch.count)
-                seen.append(min(batch.count, 1))
-        return set(context.comm.allreduce(seen))
-
-    assert run_program((0, 0, 0), run)[0] == counts
+    assert run_program((0, 0), run) == [True, False]
 
 
 def test_a_fast_worker_continues_with_the_shuffle_of_an_epoch_after_the_run(monkeypatch):
@@ -364,17 +354,17 @@ def test_a_loop_resumes_the_values_of_a_checkpoint_without_its_description(capfd
     assert "warning" not in capfd.readouterr().err
 
 
-def test_only_a_loop_that_would_drop_a_network_is_warned_and_a_closed_one_is_skipped(capfd):
+def test_a_resume_that_would_drop_a_network_stops_and_a_closed_one_is_skipped():
     def run(context):
         both = build(others={"head": (head := build())})
         path = both.save("run")
-        build().resume(path)
-        both.resume(path)
+        with pytest.raises(CheckpointError, match="network 'head'"):
+            build().resume("run")
+        assert build().resume(path).path == both.resume(path).path
         head.close()
         both.close()
 
     run_program((0,), run)
-    assert not capfd.readouterr().err
 
 
 def test_a_loop_that_was_left_does_not_detach_the_next_one():
@@ -408,7 +398,9 @@ def test_only_shifted_or_scaled_fields_get_a_note(monkeypatch):
     spec = InputSpec("regression", features, TargetSpec((FieldSpec("scaled", (1,), std=(2.0,)),)))
     monkeypatch.setattr(ckpt, "read_input_spec", lambda *arguments: spec)
     for inputs, expected in ({}, []), ({"task": "regression"}, ["shifted", "scaled"]):
-        notes = saving._normalization_notices(SimpleNamespace(inputs=inputs), "a.h5")
+        notes = []
+        monkeypatch.setattr(saving.logger, "status", notes.append)
+        saving._log_normalization(SimpleNamespace(inputs=inputs, network=None), "a.h5")
         assert [note.split("'")[1] for note in notes] == expected
 
 

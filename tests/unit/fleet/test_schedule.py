@@ -1,18 +1,18 @@
 """When a loop steps, saves, stops and warns, compared with a plain model of those rules."""
 
 import signal
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from mpidl import data, fleet, nn, optim
-from mpidl.comm import phases
 from mpidl.errors import STOPPED, ConfigError
 from mpidl.fleet import epochs, network
 from mpidl.fleet.safeguards import COMPARE_EVERY, LoopSafeguards
 from mpidl.fleet.stopping import stops
+from mpidl.fleet.values import LoopSamples
 from tests.support.raising import raises
 from tests.support.strategies.small_loops import build, finish_loop, in_data_folder  # noqa: F401
 from tests.support.thread_programs import run_program
@@ -159,34 +159,33 @@ def test_the_limits_of_the_arguments():
 
 @pytest.mark.parametrize("option", ["start_epoch", "warmup_epochs"])
 @pytest.mark.parametrize("assumed", [2, 3])
-def test_a_warmup_in_epochs_needs_their_length(option, assumed, capfd):
+def test_a_warmup_in_epochs_gets_their_length(option, assumed):
     def run(context):
-        fleet.init("local_sgd", **{option: 1})
-        build(epoch_steps=assumed).iterate_epochs("data", 2, epochs=1)
+        fleet.init("local_sgd", **{option: 2})
+        optimizer = build(epoch_steps=assumed)
+        next(optimizer.iterate_epochs("data", 2, epochs=3))
+        return optimizer.strategy.start_step
 
-    run_program((0, 0), run)
-    assert capfd.readouterr().err.count("epoch_steps=3") == (assumed != 3)
+    assert run_program((0, 0), run) == [6, 6]
 
 
-def test_listeners_get_each_step_once_and_its_number_only_within_a_loop():
-    class Listener(phases.LoopListener):
-        def on_step(self, optimizer, lr, number):
-            heard.append((lr, number))
-
+def test_a_stored_loop_keeps_the_epochs_that_its_warmup_has_counted(monkeypatch):
     def run(context):
-        phases.loop_listeners.append(Listener())
-        finish_loop(optimizer := build(), None, 2)
-        optimizer.step(0.2, count=1)
+        fleet.init("local_sgd", start_epoch=2)
+        with monkeypatch.context() as patch:
+            patch.setattr("mpidl.fleet.epochs.LoopSamples", lambda *parts: LoopSamples(*parts[:-1]))
+            finish_loop(build(), "run")
+        for length in 2, 3:
+            finish_loop(optimizer := build(), "run", length)
+            assert optimizer.strategy.start_step == 2
 
-    heard = []
     run_program((0,), run)
-    assert heard == [(0.1, 1), (0.1, 2), (0.1, 3), (0.1, 4), (0.2, None)]
 
 
 @pytest.mark.parametrize(
     "moment", ["start", "step", "break", "round", "next round", "synchronize", "resume", "never"]
 )
-def test_a_discarded_change_is_found_after_each_call(moment, capfd):
+def test_a_discarded_change_is_found_after_each_call(moment):
     def run(context):
         def reach(name):
             if name == moment:
@@ -209,8 +208,8 @@ def test_a_discarded_change_is_found_after_each_call(moment, capfd):
         reach("resume")
         optimizer.synchronize()
 
-    run_program((0,), run)
-    assert capfd.readouterr().err.count("discards that change") == (moment != "never")
+    with nullcontext() if moment == "never" else raises(ConfigError, match="discard"):
+        run_program((0,), run)
 
 
 def test_weights_are_compared_in_the_first_steps_and_then_at_an_interval(monkeypatch):

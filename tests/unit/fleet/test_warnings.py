@@ -1,9 +1,12 @@
-"""A resume fills the program's own values, and a loop warns of networks that start equal."""
+"""A resume fills the program's own values, and a loop rejects networks that start equal."""
+
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
 
 from mpidl import data, fleet, nn, optim
+from mpidl.errors import ConfigError
 from mpidl.fleet.values import restore_values
 
 
@@ -50,6 +53,7 @@ def test_a_resume_keeps_the_programs_array(resumes_first, make):
 
 
 @pytest.mark.parametrize("seed", [None, 0, 1])
-def test_twins_get_a_warning_unless_the_program_has_initialized_them(seed, make, capsys):
-    with make(seed) as twin, make(others={"twin": twin}):
-        assert ("equal weights" in capsys.readouterr().err) == (seed is None)
+def test_twins_are_rejected_unless_the_program_has_initialized_them(seed, make):
+    expectation = pytest.raises(ConfigError, match="equal weights")
+    with make(seed) as twin, expectation if seed is None else nullcontext():
+        make(others={"twin": twin}).close()

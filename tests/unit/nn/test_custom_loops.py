@@ -32,7 +32,7 @@ def test_masks_follow_the_updates_also_after_a_resume():
     masks = []
     for _ in range(4):
         masks.append(draw_mask(model))
-        assert draw_mask(model) == masks[-1]
+        assert draw_mask(model) != masks[-1]  # an accumulated pass
         optimizer.step(0.0)
     assert len(set(masks)) == 4
     model, optimizer = build()
@@ -43,22 +43,35 @@ def test_masks_follow_the_updates_also_after_a_resume():
     assert draw_mask(model) == masks[0]
 
 
-@pytest.mark.parametrize("first", [0, 5])
-@pytest.mark.parametrize("part", ["seed", "micro_batch"])
-def test_a_loop_that_advances_another_part_of_the_key_keeps_its_masks(part, first):
-    model, optimizer = build()
-    optimizer.count = first
-    for number in range(first, first + 3):
-        setattr(model.runtime, part, number)
-        key = model.runtime.key
-        mask = draw_mask(model)
-        assert model.runtime.key == key
-        optimizer.step(0.0)
-    assert draw_mask(model) == mask
+@pytest.mark.parametrize("has_optimizer", [False, True])
+@pytest.mark.parametrize("part", ["", "seed"])
+def test_each_pass_has_new_masks(part, has_optimizer, rng, ops):
+    model = nn.Model([nn.Dense(64), nn.Dropout(0.5)], (3,), ops)
+    optimizer = SGD(model.parameters, ops)
+    if part:
+        setattr(model.runtime, part, 5)
+    masks = set()
+    for _ in range(30):
+        masks.add((ops.to_host(model.forward(X, train=True)[0]) != 0).tobytes())
+        if has_optimizer and rng.random() < 0.4:
+            optimizer.step(0.0)
+    assert len(masks) == 30
 
 
-@pytest.mark.parametrize(("seed", "key"), [(None, (0, 0, 3)), (0, (0, 0, 0)), (3, (3, 0, 0))])
-def test_the_rank_enters_the_key_unless_the_loop_sets_a_seed(seed, key, monkeypatch):
+@pytest.mark.parametrize(
+    ("part", "value"), [("seed", 5), ("step", 5), ("micro_batch", 5), ("key", (1, 2, 3))]
+)
+def test_assigning_the_same_key_repeats_the_masks(part, value):
+    model, _ = build()
+    masks = set()
+    for _ in range(3):
+        setattr(model.runtime, part, value)
+        masks.add(draw_mask(model))
+    assert len(masks) == 1
+
+
+@pytest.mark.parametrize(("seed", "key"), [(None, (0, 0, 3)), (2, (2, 0, 3))])
+def test_the_rank_enters_the_key(seed, key, monkeypatch):
     monkeypatch.setattr(this_process, "find_rank", lambda: 3)
     model, _ = build()
     if seed is not None:
@@ -78,7 +91,7 @@ def test_a_loop_may_advance_the_key_before_its_update(part):
     assert model.runtime.step == 0
 
 
-def test_the_key_and_the_count_can_be_saved_and_restored(capfd):
+def test_the_key_and_the_count_can_be_saved_and_restored():
     model, optimizer = build()
     vars(optimizer).update(count=2)
     assert optimizer.count == 2
@@ -88,11 +101,9 @@ def test_the_key_and_the_count_can_be_saved_and_restored(capfd):
     optimizer.step(0.0)
     assert draw_mask(model) != mask
     assert {type(part) for part in (*model.runtime.key, model.runtime.step)} == {int}
+    mask = draw_mask(model)
     model.runtime.key = model.runtime.key
-    for _ in range(12):
-        draw_mask(model)
-        optimizer.step(0.0)
-    assert capfd.readouterr().err.count("does not advance") == 1
+    assert draw_mask(model) == mask
 
 
 def test_a_layer_may_keep_its_inputs():
@@ -107,13 +118,6 @@ def test_a_layer_may_keep_its_inputs():
     model.forward(X)
     model.forward(2 * X)
     np.testing.assert_allclose(kept, [X, 2 * X], rtol=1e-6)
-
-
-def test_a_loop_without_an_optimizer_is_warned_once(capfd):
-    model, _ = build()
-    for _ in range(25):
-        draw_mask(model)
-    assert capfd.readouterr().err.count("dropout masks") == 1
 
 
 @pytest.mark.ci

@@ -116,7 +116,6 @@ def test_fusion_into_a_norm_respects_subclasses_and_the_last_layer(norm, activat
         model.parameters.values[...] = np.random.default_rng(0).standard_normal(
             model.parameters.length
         )
-        model.parameters.untouched = False
         before_activation = model.forward(x, train=True, until=layers[1].name)[0].copy()
         y, backward = model.forward(x, train=True)
         backward(np.cos(y), None)

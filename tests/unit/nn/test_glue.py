@@ -7,6 +7,7 @@ from mpidl import nn
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn.layers.conv import MaxPoolND
 from mpidl.nn.logits import padded_logits
+from mpidl.nn.ownership import borrowing
 from mpidl.train.step.passes import MicroBatchRunner
 from tests.gpu.mock_cupy.counters import counted
 
@@ -89,7 +90,7 @@ def test_a_transformer_block_needs_no_kernel_for_its_residuals(gpu_ops, monkeypa
     x, dy = (gpu_ops.to_device(np.ones((3, 4, WIDTH), np.float32)) for _ in range(2))
     model.forward(x, train=True)[1](dy)
     monkeypatch.setattr(type(gpu_ops), "add", None)
-    with counted() as calls:
+    with borrowing, counted() as calls:
         model.forward(x, train=True)[1](dy)
     assert calls.operations == calls.copies == 0
 
@@ -108,7 +109,7 @@ def test_padded_logits_equal_the_cpu(gpu_ops, tied, bias, options):
         loss = nn.CrossEntropy(ops, **options)
         x, labels = (ops.to_device(rng.integers(low, 261, (3, 5))) for low in (0, -1))
         total = MicroBatchRunner(model, loss).run(x, labels, 3, None).total
-        with padded_logits(model, loss, labels, overwrite=False):
+        with borrowing, padded_logits(model, loss, labels, overwrite=False):
             logits = model.forward(x)[0]
             assert loss(logits, labels, 3).total == pytest.approx(total)
         assert logits.flags.c_contiguous != ops.fuses_glue

@@ -5,6 +5,7 @@ import pytest
 
 from mpidl import nn
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.errors import ConfigError
 from tests.support.models.layers import LAYERS
 
 
@@ -57,9 +58,11 @@ def test_each_layer_accumulates_and_preserves(name, rng):
     np.testing.assert_allclose(model.parameters.gradients, 2 * once, atol=1e-4)
 
 
-@pytest.mark.parametrize("options", [{}, {"accumulate": False}])
-def test_replacing_the_gradients_of_an_overlapping_pass_warns(options, capsys):
+def test_an_overlapping_pass_must_choose_to_add_or_to_replace():
     model = nn.Model([nn.Dense(1)], (2,), NumpyOps())
-    for y, backward in [model.forward(np.ones((1, 2)), train=True) for _ in range(3)]:
-        backward(np.ones_like(y), **options)
-    assert capsys.readouterr().err.count("accumulate=True") == (not options)
+    first, second, third = [model.forward(np.ones((1, 2)), train=True)[1] for _ in range(3)]
+    first(np.ones((1, 1)))
+    with pytest.raises(ConfigError, match="accumulate=True"):
+        second(np.ones((1, 1)))
+    third(np.full((1, 1), 3.0), accumulate=False)
+    assert model.parameters.gradient("dense1.bias") == 3

@@ -1,12 +1,14 @@
-"""Automatic initialization keeps what a program has set, and reports what it has forgotten."""
+"""Arrays that a program has not set get default values at their first use."""
+
+import copy
 
 import numpy as np
 import pytest
 
+import mpidl
 from mpidl import create_ops, nn, optim
 
 X = np.ones((2, 4), "f4")
-WARNING = "initialize_remaining"
 
 
 def build(*layers, **options):
@@ -14,167 +16,88 @@ def build(*layers, **options):
     return nn.Model(layers, (4,), create_ops("numpy"), **options)
 
 
-def assert_initial_except(model, kept, value):
+def read_arrays(model):
     parameters = model.parameters
-    for name in (*parameters.slots, *parameters.state_slots):
-        expected = value if name == kept else parameters.initial(name, 0)
-        np.testing.assert_array_equal(parameters.value(name), expected)
+    names = (*parameters.slots, *parameters.state_slots)
+    return {name: parameters.value(name).copy() for name in names}
 
 
-@pytest.mark.parametrize(
-    ("name", "value", "by_view"),
-    [
-        ("dense1.weight", 2, False),
-        ("dense1.weight", 2, True),
-        ("batch_norm1.running_var", 3, True),
-        ("dense3.weight", 0, False),
-    ],
-)
-def test_what_the_program_has_set_is_kept(name, value, by_view, capsys):
-    model = build(frozen=["dense1"])
-    if by_view:
-        model.parameters.value(name)[...] = value
-    else:
-        model.parameters.assign(name, value)
-    model.parameters.refresh(train=True)
-    assert_initial_except(model, name, value)
+def initialized(seed, *layers, **options):
+    model = build(*layers, **options)
+    model.parameters.initialize(seed)
+    return model
+
+
+USES = {
+    "nothing": lambda model: None,
+    "evaluation": lambda model: model.forward(X),
+    "values": lambda model: model.parameters.values,
+    "state": lambda model: model.parameters.state,
+    "optimizer": lambda model: optim.Adam(model.parameters, model.ops),
+    "copy": copy.deepcopy,
+}
+
+
+@pytest.mark.parametrize("seed", [None, 0, 5])
+@pytest.mark.parametrize("use", USES)
+def test_drawn_assignments_stay_and_the_rest_is_initialized(use, seed, rng, capsys):
+    for _ in range(10):
+        frozen = ["dense1"] * rng.integers(2)
+        model = build(frozen=frozen)
+        expected = read_arrays(initialized(seed or 0, frozen=frozen))
+        names = list(rng.permutation(list(expected))[: rng.integers(5)])
+        used_after = rng.integers(len(names) + 1)
+        for index, name in enumerate(names):
+            if index == used_after:
+                USES[use](model)
+            expected[name][...] = value = rng.choice([0, 2])
+            if rng.random() < 0.5:
+                model.parameters.assign(name, value)
+            else:
+                model.parameters.value(name)[...] = value
+        USES[use](model)
+        if seed is not None:
+            model.parameters.initialize_remaining(seed)
+        np.testing.assert_equal(read_arrays(model), expected)
     assert not capsys.readouterr().err
 
 
-def test_a_copy_of_an_uninitialized_model_is_initialized():
+@pytest.mark.parametrize("train", [False, True])
+@pytest.mark.parametrize("layers", [list, lambda: [nn.Dense(2)]], ids=["several", "one"])
+def test_the_first_pass_has_the_values_of_seed_zero(layers, train):
+    outputs = build(*layers()).forward(X, train=train)[0]
+    np.testing.assert_array_equal(outputs, initialized(0, *layers()).forward(X, train=train)[0])
+
+
+def test_a_model_of_zeros_stays_zero():
+    assigned, filled = build(), build()
+    for name in assigned.parameters.slots:
+        assigned.parameters.assign(name, 0)
+    filled.parameters.values[...] = 0
+    for model in (assigned, filled):
+        model.forward(X, train=True)
+        assert not model.parameters.values.any()
+
+
+def test_after_a_training_pass_nothing_remains_to_initialize():
     model = build()
-    for name in model.parameters.slots:
-        model.parameters.assign(name, 0)
-    model.parameters.refresh(train=True)
-    assert_initial_except(model, "", 0)
+    model.forward(X, train=True)
+    model.parameters.initialize_remaining(5)
+    np.testing.assert_array_equal(model.parameters.values, initialized(0).parameters.values)
 
 
-@pytest.mark.parametrize("frozen", [[], ["dense1"]])
-@pytest.mark.parametrize("layer", ["dense1", "batch_norm1", "dense2", "dense3"])
-def test_views_of_an_uninitialized_model_do_not_count_as_set(layer, frozen, capsys):
-    source, model = build(frozen=frozen).parameters, build(frozen=frozen)
-    for name in (*source.slots, *source.state_slots):
-        if name.startswith(layer):
-            model.parameters.assign(name, source.value(name))
-    model.parameters.refresh(train=True)
-    assert_initial_except(model, "", 0)
-    assert not capsys.readouterr().err
-
-
-@pytest.mark.parametrize("origin", ["assigned", "trained", "itself"])
-def test_a_view_of_intended_zeros_is_kept(origin):
-    source, model = build().parameters, build()
-    if origin == "assigned":
-        source.assign("dense3.weight", 0)
-    elif origin == "trained":
-        source.value("dense1.weight")[...] = 1
-    else:
-        source = model.parameters
-    model.parameters.assign("dense3.weight", source.value("dense3.weight"))
-    model.parameters.refresh(train=True)
-    assert_initial_except(model, "dense3.weight", 0)
-
-
-@pytest.mark.parametrize(
-    ("trunk", "is_frozen", "is_dead"),
-    [
-        (lambda: [nn.Dense(4, relu=True)], False, True),
-        (lambda: [nn.Dense(4), nn.BatchNorm(), nn.Dropout(0.1), nn.ReLU()], False, True),
-        (lambda: [nn.Dense(4, activation="tanh"), nn.Dense(4, activation="tanh")], False, True),
-        (lambda: [nn.Residual([nn.Dense(4, relu=True), nn.Dense(4)])], False, True),
-        (lambda: [nn.Dense(4, activation="sigmoid")], True, True),
-        (lambda: [nn.Dense(4, activation="tanh")], False, False),
-        (lambda: [nn.Dense(4, activation="sigmoid"), nn.ReLU()], False, False),
-        (lambda: [nn.Residual([nn.Dense(4)]), nn.ReLU()], False, False),
-        (lambda: [nn.Residual([nn.Dense(4, relu=True)])], True, False),
-    ],
-)
-def test_other_zeros_are_initialized_if_dead_and_otherwise_warn(trunk, is_frozen, is_dead, capsys):
-    model = build(nn.Sequential(trunk()), nn.Dense(3), nn.Dense(2), frozen=["seq*"] * is_frozen)
-    parameters = model.parameters
-    names = [name for name in parameters.slots | parameters.state_slots if name.startswith("seq")]
-    for name in names:
-        parameters.assign(name, 0)
-    parameters.refresh(train=True)
-    if is_dead:
-        assert_initial_except(model, "", 0)
-    assert any(parameters.value(name).any() for name in names) == is_dead
-    messages = capsys.readouterr().err
-    assert ("keeps the zeros" in messages) != is_dead
-    assert ("replaces these frozen zeros" in messages) == (is_dead and is_frozen)
-
-
-def draw_layers(rng, depth=0):
-    kinds = [
-        lambda: nn.Dense(4),
-        lambda: nn.Dense(4, activation=str(rng.choice(["relu", "tanh", "sigmoid", "gelu"]))),
-        nn.ReLU,
-        nn.LayerNorm,
-        nn.BatchNorm,
-        lambda: nn.Residual(draw_layers(rng, 1)),
-    ]
-    return [nn.Dense(4), *(rng.choice(kinds[: 6 - depth])() for _ in range(rng.integers(1, 4)))]
-
-
-def test_drawn_weights_that_are_called_dead_stay_zero_in_training(rng, capsys):
-    reported = 0
-    for _ in range(150):
-        model = build(*draw_layers(rng))
-        parameters = model.parameters
-        for name in parameters.slots:
-            if rng.random() < 0.4:
-                parameters.assign(name, float(name.endswith("bias")))
-        parameters.initialize_remaining(0)
-        optimizer = optim.Adam(parameters, model.ops)
-        for _ in range(5):
-            x, dy = rng.normal(size=(2, 6, 4)).astype("f4")
-            model.forward(x, train=True)[1](dy)
-            optimizer.step(0.1)
-        words = capsys.readouterr().err.replace(",", "").split()
-        dead = [name for name in parameters.slots if name in words]
-        assert not any(parameters.value(name).any() for name in dead), model
-        reported += bool(dead)
-    assert reported > 20
-
-
-def test_a_value_from_the_construction_is_not_the_programs():
+def test_a_layer_may_set_its_arrays_when_it_is_bound():
     class Filled(nn.BatchNorm):
         def bind(self, *arguments):
             super().bind(*arguments)
-            self.parameters.assign(f"{self.name}.running_var", 7)
+            self.parameters.value(f"{self.name}.running_var")[...] = 7
 
-    model = build(nn.Dense(2), Filled(), nn.Dense(2))
-    model.parameters.refresh(train=True)
-    assert_initial_except(model, "", 0)
-
-
-def test_forgotten_matrices_get_one_warning_whose_advice_works(capsys):
-    model = build()
-    model.parameters.assign("dense1.weight", 2)
-    model.forward(X)
-    assert not capsys.readouterr().err
-    for _ in range(2):
-        model.parameters.refresh(train=True)
-    text = capsys.readouterr().err
-    assert text.count(WARNING) == 1 and ": dense2.weight, dense3.weight\n" in text
-    assert not model.parameters.value("dense2.weight").any()
-    model.parameters.initialize_remaining(0)
-    assert_initial_except(model, "dense1.weight", 2)
+    arrays = read_arrays(build(nn.Dense(2), Filled()))
+    assert (arrays["batch_norm1.running_var"] == 7).all() and arrays["dense1.weight"].all()
 
 
-@pytest.mark.parametrize(
-    ("layers", "warns"),
-    [
-        (lambda: [nn.Dense(2)], False),
-        (lambda: [nn.Flatten(), nn.Dense(2)], False),
-        (lambda: [nn.Dense(2, relu=True, init="zeros")], False),
-        (lambda: [nn.Dense(2, relu=True)], True),
-        (lambda: [nn.Dense(2, activation="gelu")], True),
-        (lambda: [nn.Dense(2), nn.ReLU()], True),
-    ],
-)
-def test_a_single_matrix_stays_zero(layers, warns, capsys):
-    model = build(*layers())
-    model.forward(X, train=True)
-    assert not model.parameters.values.any()
-    assert (WARNING in capsys.readouterr().err) == warns
+def test_a_new_model_is_saved_initialized_and_loading_draws_nothing(tmp_path, monkeypatch):
+    file = mpidl.save_model(tmp_path / "new.h5", build())
+    expected = initialized(0).forward(X)[0]
+    monkeypatch.setattr(nn.FlatParameters, "initial", None)
+    np.testing.assert_allclose(mpidl.load_model(file, "numpy")(X), expected, atol=1e-6)

@@ -31,6 +31,7 @@ from mpidl.nn import (
     SelfAttention,
     Sequential,
 )
+from mpidl.nn.ownership import borrowing
 from mpidl.testing import GradientError, check_gradients
 from tests.support.models.layers import LAYERS
 
@@ -231,7 +232,8 @@ def test_a_steady_step_allocates_next_to_nothing(ops: Any, rng: np.random.Genera
     )
 
     def step() -> None:
-        _, back = model.forward(x, train=True)
+        with borrowing:
+            _, back = model.forward(x, train=True)
         back(dy.copy(), None)
 
     step()

@@ -72,7 +72,7 @@ def test_the_strings_of_pad():
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: nn.Conv1D(1, 1, pad="unknown"),
+        lambda: nn.PerField({"x": (8,)}, {"x": [], "unknown": []}),
         lambda: nn.Conv1D(1, relu="unknown"),
         lambda: nn.Dense(1, relu="unknown"),
         lambda: nn.Dense(1, init="unknown"),
@@ -81,6 +81,6 @@ def test_the_strings_of_pad():
         lambda: nn.Embedding(3, 2, positions="unknown"),
     ],
 )
-def test_an_ignored_string_is_reported(make, capsys):
-    nn.Model([make()], (4, 2), NumpyOps())
-    assert "'unknown'" in capsys.readouterr().err
+def test_a_string_that_would_be_ignored_is_an_error(make):
+    with raises(ConfigError, match="'unknown'"):
+        nn.Model([make()], (4, 2), NumpyOps())

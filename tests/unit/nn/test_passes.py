@@ -60,7 +60,7 @@ def test_two_passes_in_flight_equal_one_after_the_other(ops: Any, rng: np.random
         for part in order:
             y, backward = flying[part]
             np.testing.assert_array_equal(ops.to_host(y), outputs[part])
-            backward(y * 0 + 1)
+            backward(y * 0 + 1, accumulate=False)
             np.testing.assert_array_equal(ops.to_host(model.parameters.gradients), wanted[part])
 
 
@@ -70,6 +70,7 @@ def test_every_model_with_two_passes_in_flight(name: str, rng: np.random.Generat
     from mpidl.backend.numpy_ops import NumpyOps
 
     model, _ = make(name, NumpyOps())
+    model.runtime.key, model.runtime.sample_weight = (0, 0, 0), 1.0
     inputs = [samples(name, count, rng)[0] for count in (2, 3)]
     wanted = []
     for x in inputs:
@@ -78,7 +79,7 @@ def test_every_model_with_two_passes_in_flight(name: str, rng: np.random.Generat
         wanted.append(model.parameters.gradients.copy())
     first, second = (model.forward(x, train=True) for x in inputs)
     for (y, backward), exact in ((first, wanted[0]), (second, wanted[1])):
-        backward(np.ones_like(y))
+        backward(np.ones_like(y), accumulate=False)
         np.testing.assert_array_equal(model.parameters.gradients, exact)
 
 

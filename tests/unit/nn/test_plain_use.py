@@ -7,9 +7,10 @@ import pytest
 
 from mpidl import create_ops, nn, optim
 from mpidl.backend.contract.basic import ACTIVATIONS
-from mpidl.errors import ShapeError
+from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn.specs import INITIALIZERS
 from tests.support.models.drawn_layers import BLOCKS, draw_batches, draw_model
+from tests.support.raising import raises
 
 
 class Penalty(nn.Layer):
@@ -22,19 +23,12 @@ class Penalty(nn.Layer):
         return x, lambda dy: dy + self.runtime.sample_weight
 
 
+@pytest.mark.parametrize("has_comm", [False, True])
 @pytest.mark.parametrize(
-    ("has_comm", "divisors", "stated", "expected"),
-    [
-        (True, [8], None, 1 / 8),
-        (True, [8, 8], None, 1 / 8),
-        (True, [8], 0.5, 0.5),
-        (False, [8], 0.5, 0.5),
-        (True, [8, 4], None, 1),
-        (True, [], None, 1),
-        (False, [8], None, 1),
-    ],
+    ("divisors", "stated", "expected"),
+    [([8], None, 1 / 8), ([8, 8], None, 1 / 8), ([8], 0.5, 0.5), ([], 1.0, 1.0)],
 )
-def test_a_layer_gets_the_divisor_or_warns(has_comm, divisors, stated, expected, context, capsys):
+def test_a_layer_gets_the_divisor_of_the_loss(has_comm, divisors, stated, expected, context):
     ops = create_ops("numpy")
     comm = context if has_comm else None
     model = nn.Model([Penalty()], (1,), ops, input_gradient=True, comm=comm)
@@ -45,15 +39,22 @@ def test_a_layer_gets_the_divisor_or_warns(has_comm, divisors, stated, expected,
         for divisor in divisors:
             nn.MSELoss(ops)(y, y, divisor)
         assert backward(np.zeros_like(y)).item() == expected
-    assert capsys.readouterr().err.count("penalty1") == (expected == 1)
 
 
-def test_an_unstated_weight_keeps_the_dtype_and_can_be_saved_and_restored(context):
+@pytest.mark.parametrize("divisors", [[], [8, 4]])
+def test_an_unknown_divisor_is_an_error(divisors):
     ops = create_ops("numpy")
-    model = nn.Model([Penalty()], (1,), ops, input_gradient=True, comm=context)
-    for _ in range(3):  # only the first pass warns
-        y, backward = model.forward(np.zeros((1, 1), np.float32), train=True)
-        assert backward(np.zeros_like(y)).dtype == np.float32
+    model = nn.Model([Penalty()], (1,), ops, input_gradient=True)
+    y, backward = model.forward(np.zeros((1, 1)), train=True)
+    for divisor in divisors:
+        nn.MSELoss(ops)(y, y, divisor)
+    with raises(ConfigError, option="runtime.sample_weight"):
+        backward(np.zeros_like(y))
+
+
+def test_an_unstated_weight_can_be_saved_and_restored():
+    ops = create_ops("numpy")
+    model = nn.Model([Penalty()], (1,), ops, input_gradient=True)
     weight = model.runtime.sample_weight
     assert type(weight) is float
     model.runtime.sample_weight = weight
@@ -88,6 +89,39 @@ def test_a_deep_copy_trains_like_its_original(seed):
     np.testing.assert_array_equal(train(original), after)
 
 
+@pytest.mark.parametrize("train", [False, True])
+@pytest.mark.parametrize("seed", range(len(BLOCKS)))
+def test_later_calls_change_no_array_of_the_caller(seed, train):
+    model, loss = draw_model(seed, create_ops("numpy"))
+    kept = []
+    for x, y, count in draw_batches(seed, model, loss):
+        outputs, backward = model.forward(x, train=train)
+        result = loss(outputs, y, count)
+        kept += [(array, array.copy()) for array in (outputs, result.gradient, result.losses)]
+        backward(result.gradient)
+    for array, snapshot in kept:
+        np.testing.assert_array_equal(array, snapshot)
+
+
+@pytest.mark.parametrize("train", [False, True])
+def test_input_gradients_and_rollouts_belong_to_the_caller(train, ops, rng):
+    model = nn.Model([nn.Dense(3, relu=True)], (3,), ops, input_gradient=True)
+    weight = ops.to_host(model.parameters.value("dense1.weight"))
+    batches = rng.normal(size=(3, 5, 3)).astype("f4")
+    dy = ops.to_device(np.ones((5, 3), "f4"))
+    gradients = []
+    for x in batches:
+        y, backward = model.forward(x, train=train)
+        y[...] = 0  # the backward pass needs the sign of its own copy
+        gradients.append(backward(dy))
+    rollout = nn.Unrolled(model, 2)
+    frames = [rollout.forward(x, train=train)[0] for x in batches]
+    for x, dx, frame in zip(batches, gradients, frames, strict=True):
+        first = np.maximum(x @ weight, 0)
+        np.testing.assert_allclose(ops.to_host(dx), (first > 0) @ weight.T, atol=1e-5)
+        np.testing.assert_allclose(ops.to_host(frame)[:, 0], first, atol=1e-5)
+
+
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_model_is_copied_together_with_its_optimizer(order):
     def train(model, adam):
@@ -105,14 +139,12 @@ def test_a_model_is_copied_together_with_its_optimizer(order):
     np.testing.assert_array_equal(train(*copies), train(*pair))
 
 
-def test_assigned_values_must_fit(capsys):
+def test_assigned_values_must_fit():
     parameters = nn.Model([nn.Dense(3)], (2,), create_ops("numpy")).parameters
     for values in (1.0, np.ones(1), np.ones((2, 3)), np.ones((1, 2, 3))):
         parameters.assign("dense1.weight", values)
-    assert not capsys.readouterr().err
-    parameters.assign("dense1.weight", np.arange(3))
-    assert "repeated" in capsys.readouterr().err
-    assert parameters.value("dense1.weight").tolist() == [[0, 1, 2]] * 2
+    with raises(ShapeError, match="broadcast_to"):
+        parameters.assign("dense1.weight", np.arange(3))
     with pytest.raises(ValueError, match=r"values\.T") as caught:
         parameters.assign("dense1.weight", np.ones((3, 2)))
     assert isinstance(caught.value, ShapeError)

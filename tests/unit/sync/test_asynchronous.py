@@ -360,6 +360,7 @@ def test_an_adaptive_step_of_a_row_is_averaged_only_over_the_nodes_that_took_it(
         table = parameters.tables.view("items", parameters.values)
         before, ids = table.copy(), np.array([context.rank, 4])
         parameters.tables.gradients = {"items": TableRows(ids, np.ones((2, 3)))}
+        strategy._is_claimed = True
         strategy.apply_gradients(1, lambda rate: np.add.at(table, ids, 1 + context.rank))
         for _ in range(2):  # the second call has no rows to send
             strategy.synchronize()

@@ -356,17 +356,19 @@ def test_a_server_waits_for_a_response_only_at_its_memory_limit(limit, most, mon
 
 
 @pytest.mark.parametrize("nodes", [(0, 0), (0, 1)], ids=str)
-def test_only_a_plain_loop_of_hogwild_on_several_nodes_is_warned(nodes, capfd):
+def test_only_a_plain_loop_of_hogwild_on_several_nodes_is_rejected(nodes):
     def run(context):
-        strategy, counts = start("hogwild", context), []
-        for steps in iterate(strategy, 4), range(2):
-            for _ in steps:
-                strategy.apply_gradients(0.1, strategy.optimizer.step)
-            strategy.synchronize()
-            counts.append(context.comm.allreduce(capfd.readouterr().err.count("in this loop")))
-        return counts
+        strategy = start("hogwild", context)
+        for _ in iterate(strategy, 4):
+            strategy.apply_gradients(0.1, strategy.optimizer.step)
+        strategy.synchronize()
+        try:
+            strategy.apply_gradients(0.1, strategy.optimizer.step)
+        except ConfigError as error:
+            return "iterate_steps" in error.remedy
+        return False
 
-    assert on_nodes(nodes, run)[0] == [0, nodes[1]]
+    assert on_nodes(nodes, run) == [bool(nodes[1])] * 2
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import numpy as np
 
 from mpidl.comm import codec
 from mpidl.comm.context import Context
-from mpidl.comm.copied_values import warn_of_copied_values
+from mpidl.comm.copied_values import describe_copied_generators
 from mpidl.comm.objects import gather_to_root
 from mpidl.comm.transport import is_device
 from mpidl.data.prepare.growing.fields import to_host_array
@@ -80,8 +80,9 @@ def scatter_values(stored: RankValues, context: Context) -> ProgramValues:
     else:
         encoded = receive_typed(context, bytes, 0)
     values: ProgramValues = codec.decode(encoded)
-    if context.is_root:
-        warn_of_copied_values(values, count, context.size)
+    if what := describe_copied_generators(values, count, context.size):
+        remedy = "call resume(all_ranks=True), which returns the values of each earlier rank"
+        raise DataError(what, option="all_ranks", remedy=remedy, agreed=True)
     return values
 
 

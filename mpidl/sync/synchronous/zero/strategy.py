@@ -144,7 +144,6 @@ class Zero(SynchronousStrategy):
             parameters.use(self.storage)
         self.micro_batches = passes_per_rank(self.run.micro_batches, context.size)
         self._next = len(self.layout.buckets) - 1
-        self._master_copy_loads = 0
         self._done = 0  # micro-batches of the step
         self._side = SideStream(parameters.spare) if queues and context.size > 1 else None
         self._in_flight: tuple[int, Any] | None = None  # a bucket, and the event of its exchange
@@ -175,12 +174,11 @@ class Zero(SynchronousStrategy):
     def _sum_over_shards(self, values: NDArray[np.float64]) -> None:
         all_reduce(values, comm=self._shards, name="norms")
 
-    @property
-    def _master_copy_version(self) -> int | None:
+    def _adopt_values(self) -> None:
+        """Copy this rank's part of the parameters, which a loop may change, to the shard."""
         # Stage 3 has only the shard, and `DynamicParameters` adopts what a module's pass changes.
-        if self.options.stage == 3 or self.parameters.bindings:
-            return None
-        return self._master_copy_loads
+        if self.options.stage < 3 and not self.parameters.bindings:
+            self.load_shard(self.parameters.values, self.shard.values)
 
     def start(self) -> None:
         if self.options.stage < 3:
@@ -261,7 +259,6 @@ class Zero(SynchronousStrategy):
         return sums
 
     def share_values(self) -> None:
-        self._master_copy_loads += 1
         if self.storage is not None and self.storage.gathers_in_passes:
             self.storage.drop_values()  # out of date
         else:
@@ -323,7 +320,6 @@ class Zero(SynchronousStrategy):
 
     def load_shard(self, whole: Any, array: Array) -> None:
         """Copy this rank's slices from `whole`, which may be on the host or the device."""
-        self._master_copy_loads += 1
         for (start, stop), (low, high) in zip(self.layout.owned, self.layout.placed, strict=True):
             piece = whole[start:stop]
             if not is_device(whole):
