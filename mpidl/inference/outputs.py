@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 SETTING = "--output"
-DEFAULT = "predictions"
+DEFAULT, STEP = "predictions", "predict_step"
 
 
 class Passed:
@@ -215,6 +215,19 @@ class LayerOutput(Output):
         return {f"embedding_{self.argument}": passed.activations(self.argument)}
 
 
+class StepOutputs(Output):
+    """The outputs of the module's `predict_step`."""
+
+    def check(self) -> None:
+        super().check()
+        if not self.predictor._has_predict_step:
+            raise self.error("needs a PyTorch module that defines this method")
+
+    def columns(self, passed: Passed) -> Columns:
+        parts = [self.predictor._run_predict_step(arrays) for _, arrays in passed.batches()]
+        return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+
+
 class LogLikelihood(Output):
     """The log probability of each token given the preceding tokens."""
 
@@ -243,6 +256,7 @@ OUTPUTS: Registry[type[Output]] = Registry(
         "top_k": "mpidl.inference.outputs:TopClasses",
         "embedding": "mpidl.inference.outputs:LayerOutput",
         "log_likelihood": "mpidl.inference.outputs:LogLikelihood",
+        STEP: "mpidl.inference.outputs:StepOutputs",
         "raw": "mpidl.inference.outputs:Raw",
         "variables": "mpidl.inference.variables:Variables",
         "forecast": "mpidl.inference.variables:Forecast",
@@ -260,7 +274,9 @@ def choose_outputs(wanted: Sequence[str], predictor: Predictor) -> list[Output]:
         ConfigError: An output is unknown, unsupported by the model, or conflicts with another.
     """
     outputs: list[Output] = []
-    for text in dict.fromkeys(wanted or (DEFAULT,)):
+    if not wanted:
+        wanted = (DEFAULT, STEP) if predictor._has_predict_step else (DEFAULT,)
+    for text in dict.fromkeys(wanted):
         name, _, argument = text.partition(":")
         OUTPUTS.check(name)
         output = OUTPUTS[name](name, argument, predictor)

@@ -37,6 +37,7 @@ from mpidl.modeling.by_name import as_samples, count_field_samples, read_arrays,
 from mpidl.modeling.datasets import open_collate
 from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.modeling.inputs import Inputs
+from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.skip_path import network_inputs
 from mpidl.nn.ownership import borrowing
@@ -44,9 +45,11 @@ from mpidl.pretrained.processor import Processor
 from mpidl.step import StepContext
 from mpidl.task import InputSpec, Task
 from mpidl.task.spec import CUSTOM
+from mpidl.usercode.code import is_code
 from mpidl.usercode.stored_models import using_stored
 
 if TYPE_CHECKING:
+    from mpidl.inference.module_step import ModuleStep
     from mpidl.inference.runner import OutputColumn
 
 T = TypeVar("T")
@@ -56,6 +59,7 @@ CPU_TOKENS, GPU_TOKENS = 1024, 8192
 PASS_COST = 1 / 24  # of starting a forward pass, relative to computing that many tokens
 PACKED_PADDING = 32  # tokens of padding that cost as much as one token, after packing
 _LOADED = "_predictor_source"
+TAKEN_NAMES = ("value", "label", "probability", "raw", "sample", "key")  # by outputs and ids
 
 
 @dataclass(frozen=True)
@@ -145,6 +149,7 @@ class Predictor:
     own_inputs = _Loaded[Inputs]()
     through = _Loaded[Forward]()
     make_decoder: MakeDecoder | None = None
+    _module_step: ModuleStep | None = None
     _predictor_lock: AbstractContextManager[None] = nullcontext()  # a subclass may skip `__init__`
 
     def __init__(
@@ -280,11 +285,50 @@ class Predictor:
     def predict(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
         """Return the task's predictions by name, such as "label" and "probability", or "value".
 
+        If the module has a `predict_step`, its outputs follow.
+
         Args:
             arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
         """
         with self._predictor_lock:
-            return self.task.predictions(self.outputs(arrays))
+            outputs = self.outputs(arrays)
+            predictions = self.task.predictions(outputs)
+            if len(outputs) and self._has_predict_step:
+                return predictions | self._run_predict_step(arrays)
+            return predictions
+
+    @cached_property
+    def _has_predict_step(self) -> bool:
+        """Whether the user's module has `predict_step`, although the run has a built-in task."""
+        if self.is_custom or not is_code(self.config.model.name):
+            return False
+        if (source := find_module_source(self.model)) is None:
+            return False
+        from mpidl.nn.torch.lightning.classes import defines
+
+        return defines(source.module, "predict_step")
+
+    def _run_predict_step(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
+        """Return the outputs of `predict_step`, renamed if the task has the same names."""
+        from mpidl.inference.module_step import ModuleStep
+
+        if self.through is not self.model or self.model.parameters.gathers_in_passes:
+            raise ConfigError(
+                "predict_step cannot be called, because the module is only a part of this run's "
+                "model, as with a rollout, tiles, a linear path or sharded weights",
+                where=self.title,
+                remedy="pass --output predictions, or remove predict_step",
+            )
+        with self._predictor_lock:
+            if self._module_step is None or self._module_step.model is not self.model:
+                self._module_step = ModuleStep(self.model, self.spec, self.title)
+            x = self._encode_arrays(arrays)
+            _, step, first = self.model.runtime.key
+            first = first if step == EVALUATION else 0
+            outputs = self._module_step.run(x, self._position_of(range(first, first + len(x))))
+        empty = np.empty((0, *self.shape), self.task.dtype)
+        taken = {*TAKEN_NAMES, *self.task.predictions(empty)}
+        return {f"step_{name}" if name in taken else name: array for name, array in outputs.items()}
 
     # --- PyTorch modules ---
     @property

@@ -40,16 +40,40 @@ def may_take_pretrained(config: Config, spec: InputSpec) -> bool:
     return is_open and len(shape) == 3 and shape[-1] == 3
 
 
+def _find_pretrained(
+    task: Task, fields: Mapping[str, Field], config: Config, model: Model
+) -> list[str] | None:
+    """Return the pretrained models of the module; None if the normalization is settled anyway."""
+    spec, weights = task.spec, config.model.weights or ""
+    if not may_take_pretrained(config, spec) or fields[spec.features[0].name].dtype != "uint8":
+        return None
+    module = getattr(model.layers[0], "module", None)
+    names = [] if module is None else find_pretrained_names(module)
+    if weights.endswith(".h5") or not (names or weights):  # a checkpoint has its own normalization
+        return None
+    return names
+
+
+def require_pretrained_normalization(
+    task: Task, fields: Mapping[str, Field], config: Config, model: Model
+) -> None:
+    """Raise ConfigError if a new run cannot know how its pretrained model expects images."""
+    for name in _find_pretrained(task, fields, config, model) or ():
+        if _read_processor(name) is None:
+            raise ConfigError(
+                f"cannot fetch {PROCESSOR} of {name}, which has the normalization of its images",
+                setting="data.normalize",
+                remedy='set data.mean and data.std, or data.normalize = "field" to use the '
+                "statistics of the dataset",
+            )
+
+
 def keep_pretrained_normalization(
     task: Task, fields: Mapping[str, Field], config: Config, model: Model, context: Context
 ) -> None:
     """Normalize 8-bit RGB images as the pretrained model expects, if there is one. Collective."""
     spec, weights = task.spec, config.model.weights or ""
-    if not may_take_pretrained(config, spec) or fields[spec.features[0].name].dtype != "uint8":
-        return
-    module = getattr(model.layers[0], "module", None)
-    names = [] if module is None else find_pretrained_names(module)
-    if weights.endswith(".h5") or not (names or weights):  # a checkpoint has its own normalization
+    if (names := _find_pretrained(task, fields, config, model)) is None:
         return
     mean, std = context.on_root(
         lambda: _read_normalization(names, weights),
@@ -66,23 +90,28 @@ def keep_pretrained_normalization(
         )
 
 
+def _read_processor(name: str) -> dict[str, Any] | None:
+    from mpidl.files.weight_index import read_json_config
+    from mpidl.pretrained.hub import find_file
+
+    try:
+        return read_json_config(find_file(stored_folder(name) or name, PROCESSOR))
+    except ConfigError:
+        return None
+
+
 def _read_normalization(
     names: list[str], weights: str
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and std of pixels in [0, 255]; empty unless the models declare one pair."""
     from mpidl.files.weight_index import read_json_config
-    from mpidl.pretrained.hub import find_file
 
     declared: list[Any] = []
     if weights:  # as timm writes it
         timm = read_json_config(Path(weights).with_name("config.json")).get("pretrained_cfg")
         if isinstance(timm, dict):
             declared.append({"image_mean": timm.get("mean"), "image_std": timm.get("std")})
-    for name in names:
-        try:
-            declared.append(read_json_config(find_file(stored_folder(name) or name, PROCESSOR)))
-        except ConfigError:
-            logger.warning(f"cannot fetch {PROCESSOR} of {name}: set data.mean and data.std")
+    declared += map(_read_processor, names)
     pairs = set()
     for settings in filter(None, declared):
         try:

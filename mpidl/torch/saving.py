@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, cast
 import msgspec
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
 from mpidl.backend import Array
@@ -50,6 +51,7 @@ INPUTS, TARGETS = "x", "y"  # default field names
 SERIES = 3  # axes of (n, steps, channels)
 HALF = (torch.float16, torch.bfloat16)
 Numbers = float | Sequence[float]
+NamedNumbers = Numbers | Mapping[str, Numbers]
 
 
 def save_model(
@@ -60,8 +62,8 @@ def save_model(
     *,
     model: Any = None,
     task: str = "auto",
-    mean: Numbers = 0.0,
-    std: Numbers = 1.0,
+    mean: NamedNumbers = 0.0,
+    std: NamedNumbers = 1.0,
 ) -> Path:
     """Write a trained module for `mpidl export`, `predict`, `evaluate` and `serve`.
 
@@ -80,7 +82,9 @@ def save_model(
             attributes: a function, "net.py:Net", or a dictionary with such a name and arguments.
         task: The value of `task.name`, such as "multilabel" for several binary labels.
         mean: Normalization: `x` is (raw input - mean) / std. A scalar, or one value per channel.
-        std: The standard deviation of that normalization.
+            A dict has these by name, for the inputs ("x" for a single tensor) and for continuous
+            targets ("y", or "target" if an input is called "y"). Other fields are not scaled.
+        std: The standard deviation of that normalization, in the same forms.
 
     Returns:
         The file.
@@ -101,10 +105,9 @@ def save_model(
                 "instead of this module"
             )
             raise ConfigError(what, file=folder, remedy="name another folder")
-        statistics = _statistics(mean, std)
         # The copies are compared on the CPU, also after `torch.set_default_device`.
         with nullcontext() if torch.empty(0).is_cpu else torch.device("cpu"):
-            saved = _rebuild(unwrap_module(module), samples, y, model, task, statistics)
+            saved = _rebuild(unwrap_module(module), samples, y, model, task, _Scaling(mean, std))
     except MpidlError as error:
         error.agreed = True  # rank 0 prints it; if it has not failed, the other ranks do
         raise
@@ -140,6 +143,50 @@ class _Samples(NamedTuple):
         return module(**inputs) if self.are_named else module(inputs[INPUTS])
 
 
+class _Scaling(NamedTuple):
+    """The arguments `mean` and `std`."""
+
+    mean: NamedNumbers
+    std: NamedNumbers
+
+    def apply(self, fields: Mapping[str, Field]) -> dict[str, Field]:
+        """Return the fields with their statistics."""
+        names = [name for name, field in fields.items() if field.dtype == "float32"]
+        for option, given in self._asdict().items():
+            if isinstance(given, Mapping) and (unknown := given.keys() - names):
+                what = f"{option} must name floating-point fields, {names}; got {sorted(unknown)}"
+                raise ConfigError(what, where=WHERE, option=option, remedy="correct the names")
+        scaled = dict(fields)
+        for name in names:
+            field = fields[name]
+            means = self._select("mean", name, field, 0.0)
+            stds = self._select("std", name, field, 1.0)
+            means, stds = np.broadcast_arrays(means, stds)
+            channels = (tuple(means.tolist()), tuple(stds.tolist())) if len(means) > 1 else ((), ())
+            stats = Statistics.with_checksum(float(means.mean()), float(stds.mean()), *channels)
+            scaled[name] = msgspec.structs.replace(field, statistics=stats)
+        return scaled
+
+    def _select(self, option: str, name: str, field: Field, default: float) -> NDArray[np.float64]:
+        given = getattr(self, option)
+        if isinstance(given, Mapping):
+            given = given.get(name, default)
+        elif field.role == "label":
+            given = default
+        values = np.asarray(given.tolist() if torch.is_tensor(given) else given, np.float64).ravel()
+        channels = field.shape[-1] if field.shape else 1
+        is_valid = np.isfinite(values).all() and (option == "mean" or (values > 0).all())
+        if len(values) not in (1, channels) or not is_valid:
+            raise ConfigError(
+                f"{option} of {name!r} must be 1 or {channels} finite number(s), and std must be "
+                f"positive; got {values.tolist()}",
+                where=WHERE,
+                option=option,
+                remedy=f"give each field its own values: {option}={{{name!r}: ...}}",
+            )
+        return values
+
+
 class _Saved(NamedTuple):
     """The contents of a checkpoint, after the rebuilt model has passed verification."""
 
@@ -162,13 +209,13 @@ def unwrap_module(module: Any) -> Any:
 
 
 def _rebuild(
-    module: Any, samples: _Samples, y: Any, model: Any, task_name: str, statistics: Statistics
+    module: Any, samples: _Samples, y: Any, model: Any, task_name: str, scaling: _Scaling
 ) -> _Saved:
     """Build the model as `mpidl predict` will, load the module's state, and compare the two."""
     if not samples.size:
         raise ConfigError("x must have at least one sample", where=WHERE, remedy="pass a batch")
     with as_reference(module) as reference:
-        fields = _describe(reference, samples, y, statistics)
+        fields = scaling.apply(_describe(reference, samples, y))
         config = _configure(reference if model is None else model, samples, task_name)
         try:
             task = choose_task(Manifest(FORMAT, VERSION, "shards", 0, fields, ()), config)
@@ -178,6 +225,7 @@ def _rebuild(
             what = "y is required, unless the module is a language model"
             remedy = "pass the targets of x too: save_model(folder, module, x, y)"
             raise DataError(what, where=WHERE, remedy=remedy) from error
+        _check_scaling(task, fields)
         arrays = samples.arrays
         if task.gives_tokens:  # the last token is only a target
             arrays = {name: array[:, :-1] for name, array in arrays.items()}
@@ -216,13 +264,19 @@ def _to_model_inputs(task: Task, batch: Batch) -> HostBatch:
     return np.asarray(x).reshape(len(x), *task.input_shape)
 
 
-def _statistics(mean: Numbers, std: Numbers) -> Statistics:
-    means, stds = np.broadcast_arrays(np.atleast_1d(mean), np.atleast_1d(std))
-    channels = (tuple(means.tolist()), tuple(stds.tolist())) if len(means) > 1 else ((), ())
-    return Statistics.with_checksum(float(means.mean()), float(stds.mean()), *channels)
+def _check_scaling(task: Task, fields: Mapping[str, Field]) -> None:
+    """Raise ConfigError unless predictions will be scaled as the statistics of `fields` say."""
+    for spec in (*task.spec.features, *task.spec.target.fields):
+        if (given := fields[spec.name].statistics) is None or fields[spec.name].extent:
+            continue
+        means = given.channel_means or given.mean
+        stds = given.channel_stds or given.std
+        if not (np.allclose(spec.mean, means, atol=0) and np.allclose(spec.std, stds, atol=0)):
+            what = f"the task {task.spec.task!r} cannot apply the mean and std of {spec.name!r}"
+            raise ConfigError(what, where=WHERE, option="mean", remedy="omit that scaling")
 
 
-def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) -> dict[str, Field]:
+def _describe(module: Any, samples: _Samples, y: Any) -> dict[str, Field]:
     """Return the dataset schema that matches the example inputs and targets."""
     batch = real_probes(samples.arrays)[0].batch
     given = {name: torch.tensor(array) for name, array in batch.items()}
@@ -238,7 +292,7 @@ def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) ->
     fields = {}
     for name, tensor in given.items():
         if tensor.is_floating_point():
-            fields[name] = Field("float32", _shape(tensor), "feature", statistics=statistics)
+            fields[name] = Field("float32", _shape(tensor), "feature")
         elif tensor.dtype == torch.bool and len(given) > 1:
             mask = Statistics.with_checksum(0.0, 1.0, (), ())
             fields[name] = Field("uint8", _shape(tensor), "feature", statistics=mask, extent=(0, 1))
@@ -248,10 +302,13 @@ def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) ->
             fields[name] = Field("int64", shape, "feature", known)
     if y is not None:
         targets = torch.as_tensor(y)
+        name = "target" if TARGETS in fields else TARGETS
+        while name in fields:
+            name += "_"
         if targets.is_floating_point():
-            fields[TARGETS] = Field("float32", _shape(targets), "label")
+            fields[name] = Field("float32", _shape(targets), "label")
         else:
-            fields[TARGETS] = Field("int64", tuple(targets.shape[1:]), "label", classes)
+            fields[name] = Field("int64", tuple(targets.shape[1:]), "label", classes)
     return fields
 
 

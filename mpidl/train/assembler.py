@@ -23,7 +23,7 @@ from mpidl.config.plan import rounds_micro_batches
 from mpidl.config.recommended import apply_recommended, assign_settings, fill_unset, read_setting
 from mpidl.config.transforms import settle_transforms
 from mpidl.data.schema.grid import StoredGrids
-from mpidl.errors import FrozenWeightsError, MpidlError
+from mpidl.errors import ConfigError, FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
 from mpidl.modeling.matching import list_label_orders
@@ -33,7 +33,7 @@ from mpidl.task import InputSpec
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
-from mpidl.train.micro_batches import BY_DEFAULT
+from mpidl.train.micro_batches import BY_DEFAULT, ON_GPUS
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.kept_choices import (
     KEPT,
@@ -145,6 +145,15 @@ class Assembler:
             return False  # the split would not make a pass smaller
         if not parts.unsplit_reason or fits_memory(parts):
             return False
+        if parts.unsplit_reason not in (BY_DEFAULT, ON_GPUS):  # then a split changes the result
+            raise ConfigError(
+                "one micro-batch per rank does not fit into memory, and more would change the "
+                f"result, because {parts.unsplit_reason}",
+                setting="train.micro_batches",
+                remedy="use more ranks or a smaller train.global_batch, or accept that change by "
+                "setting train.micro_batches",
+                agreed=True,
+            )
         self._micro_batches = self._original.train.micro_batch_count
         self._rounds = self._original.train.round_micro_batches is not False
         logger.routed_warning(

@@ -6,22 +6,41 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import fields
+
 from mpidl.checkpoint import SUFFIX
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import readers_of
+from mpidl.errors import ConfigError
+from mpidl.files import write_value
 from mpidl.files.outages import retrying
 from mpidl.log import logger
 from mpidl.modeling.history.ranges import measure_ranges
+from mpidl.modeling.normalization import require_pretrained_normalization
 from mpidl.report.stored import RANGES
 from mpidl.storage import choose_protection
 from mpidl.task.spec import CUSTOM, InputSpec
 from mpidl.train.assemble import Parts
+from mpidl.usercode.code import is_code
+
+# The options of built-in models that change what weights of the same shapes compute
+FUNCTION_OPTIONS = ("activation", "chosen", "groups", "heads", "pad_mode")
+
+
+def check_pretrained_start(parts: Parts) -> None:
+    """Check that pretrained weights get the model and the inputs that they expect. On one rank."""
+    config = parts.plan.config
+    if config.model.weights:
+        check_run_of_weights(config)
+        _require_same_transforms(config)
+    if parts.task.spec.task != CUSTOM:
+        require_pretrained_normalization(parts.task, parts.data.train.fields, config, parts.model)
 
 
 def check_run_of_weights(config: Config) -> None:
-    """Warn if the run of `model.weights` had another split or activation. On one rank."""
+    """Compare the split and the model with those of the run of `model.weights`. On one rank."""
     path = Path(config.model.weights or "")
     if path.suffix == SUFFIX:
         from mpidl.modeling.history.splits import warn_of_new_split
@@ -29,17 +48,36 @@ def check_run_of_weights(config: Config) -> None:
         with open_checkpoint(path) as file:
             meta = read_meta(file, path)
         warn_of_new_split(meta, path, config.data.held_out.values())
-        _warn_of_other_activation(meta.config.get("model", {}), config.model.to_tree())
+        _require_same_function(meta.config.get("model", {}), config)
 
 
-def _warn_of_other_activation(stored: Mapping[str, object], model: Mapping[str, object]) -> None:
-    """Warn of the one option of `mlp` that does not change the shapes of its weights."""
-    before, now = (section.get("activation", "relu") for section in (stored, model))
-    if stored.get("name") == model["name"] == "mlp" and before != now:
-        logger.routed_warning(
-            f"model.weights was trained with the activation {before!r}, but this run has {now!r}; "
-            f'set model.activation = "{before}" to start from that model'
-        )
+def _require_same_function(stored: Mapping[str, object], config: Config) -> None:
+    model = config.model
+    if is_code(model.name) or stored.get("name") != model.name:
+        return
+    for option in fields(model.options):
+        before = stored.get(option.name, option.default)
+        now = getattr(model.options, option.name)
+        if option.name in FUNCTION_OPTIONS and None not in (before, now) and before != now:
+            what = f"must be {before!r}, as in the run of model.weights; got {now!r}"
+            setting = f"model.{option.name}"
+            _reject_start(config, what, setting, f"set {setting} = {write_value(before)}")
+
+
+def _require_same_transforms(config: Config) -> None:
+    """Reject exported weights whose transforms were fitted, since only their run has these."""
+    from mpidl.models.weights.safetensors import read_transform_settings
+
+    weights = config.model.weights or ""
+    if weights.endswith(".safetensors") and (settings := read_transform_settings(weights)):
+        what = f"{weights} was trained with {', '.join(settings)}, which an export cannot restore"
+        _reject_start(config, what, "model.weights", "set model.weights to the run's checkpoint")
+
+
+def _reject_start(config: Config, what: str, setting: str, remedy: str) -> None:
+    if not config.checkpoint.accept_changes:
+        remedy += "; or set checkpoint.accept_changes = true to start from the weights anyway"
+        raise ConfigError(what, setting=setting, remedy=remedy)
 
 
 def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context: Context) -> None:

@@ -22,6 +22,7 @@ from mpidl.usercode.construction import construction_options
 
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
 BY_DEFAULT = "the default is one pass per rank"
+ON_GPUS = "it runs on GPUs"
 
 
 def with_micro_batches(config: Config, count: int, rounds: bool | None = None) -> Config:
@@ -107,7 +108,7 @@ def _find_reason(model: Model) -> str:
     if any(layer.has_batch_statistics for layer in model.walk()):
         return "the model has batch norm"
     names = [name for module in modules_of(model).values() for name in module.advancing]
-    return _describe_state(names) or ("" if model.ops.name == "numpy" else "it runs on GPUs")
+    return _describe_state(names) or ("" if model.ops.name == "numpy" else ON_GPUS)
 
 
 def _describe_state(names: list[str]) -> str:

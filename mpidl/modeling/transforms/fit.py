@@ -131,8 +131,6 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     fits_table = has_table and transforms.table is None
     fits_skip = CHANGE in settings or LINEAR_PATH in settings
     RunFeatures(config).check({"fitting": fits_table or fits_skip})
-    if config.model.weights and (fits_table or fits_skip or transforms.log):
-        _warn_of_refitting(config.model.weights)
     if fits_table:
         batches = [arrays for _, arrays in _read_batches(task, training)]
         arrays = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
@@ -182,16 +180,6 @@ def _connects_all_points(config: Config, task: Task, manifest: Manifest) -> bool
     if config.model.name != "mlp" or CHANGE in config.transform_settings:
         return False
     return not find_dense_obstacle(task, manifest)
-
-
-def _warn_of_refitting(weights: str) -> None:
-    from mpidl.models.weights.safetensors import read_transform_settings
-
-    if not weights.endswith(".h5") and (settings := read_transform_settings(weights)):
-        logger.routed_warning(
-            f"the normalization and {', '.join(settings)} are fitted again, so the run does not "
-            f"start from the model of {weights}; set model.weights to its run to keep them"
-        )
 
 
 def _inherit(learned: InputSpec, spec: InputSpec, settings: dict[str, int]) -> InputTransforms:

@@ -43,7 +43,8 @@ class MixtureOfExperts(ShapePreserving):
     takes at most `capacity` times its even share of the tokens. Tokens over capacity are dropped:
     their output is 0, so only the surrounding residual connection carries them (Fedus et al., 2022,
     Switch Transformers). Evaluation drops no tokens, so that a sample does not depend on the rest
-    of its batch.
+    of its batch. The capacity and the load-balancing loss refer to the tokens of one pass on one
+    rank, so training depends on how a batch is divided.
 
     Args:
         experts: Number of feed-forward networks.

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from mpidl.config.callbacks import CALLBACKS, callback_code
 from mpidl.errors import ConfigError, nearest
-from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.models.weights.module import find_converted, find_module_source
 from mpidl.nn import Model
@@ -29,7 +28,6 @@ class ModuleCopy:
         self._module: Any = None
         self._attributes: Any = None
         self._watch: ChangeWatch | None = None  # None: the copy is out of date
-        self._reported: set[str] = set()
 
     def get(self) -> Any:
         """Return the copy of the module, with the current weights and in evaluation mode.
@@ -78,21 +76,23 @@ class ModuleCopy:
                 if isinstance(tensor, torch.nn.Parameter):
                     tensor.requires_grad_(current.get(name, tensor).requires_grad)
 
-    def expire(self) -> None:
-        """Mark the copy as out of date, and warn once about each change that a callback made."""
+    def expire(self) -> ConfigError | None:
+        """Mark the copy as out of date. Return an error if a callback has changed it."""
         watch, self._watch = self._watch, None
         names = [] if watch is None else watch.finish()
         if not names:
-            return
+            return None
         # Caches change in any pass, but batch norm statistics do not change in evaluation mode.
         harmless = getattr(find_module_source(self._model), "harmless", ())
-        ignored = self._reported | ({*harmless} - dict(self._module.named_buffers()).keys())
-        if names := [name for name in names if name not in ignored]:
-            self._reported.update(names)
-            logger.warning(
-                f"run.module is a copy: changing {list_names(names)} does not affect the "
-                "training; make the change in the module's own code, using mpidl.step.current()"
-            )
+        ignored = {*harmless} - dict(self._module.named_buffers()).keys()
+        if not (names := [name for name in names if name not in ignored]):
+            return None
+        return ConfigError(
+            f"run.module is a copy, so a callback's change of {list_names(names)} would be lost",
+            setting="callbacks",
+            remedy="make the change in the module's own code, using mpidl.step.current(); to "
+            "experiment, change copy.deepcopy(run.module)",
+        )
 
 
 HOOKS = (

@@ -223,7 +223,9 @@ class CallbackRunner(Observer):
         with self._isolated(hook, step):
             for name, callback in callbacks.items():
                 self._guarded(name, hook, partial(getattr(callback, hook), view))
-        module.expire()
+        lost_change = module.expire()
+        if hook != "on_train_end":
+            self._error = self._error or lost_change
         logged, stops = view.requests()
         self._wants_stop |= stops
         return logged

@@ -16,6 +16,7 @@ from mpidl.data.custom.names import find_object
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
+from mpidl.errors import ConfigError
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
@@ -114,11 +115,14 @@ def _open_source(config: Config) -> CustomReader | None:
     if not config.data.source:
         return None
     if (source := find_object("data.source")) is None:
-        logger.routed_warning(
-            f"this run began with the object {config.data.source} and continues on its "
-            "stored copy, so random transforms repeat in each epoch. To avoid that, call mpidl.fit "
-            "with the object and resume=True"
-        )
+        if not config.checkpoint.accept_changes:
+            raise ConfigError(
+                f"this run began with the object {config.data.source}, whose random transforms "
+                "would repeat in each epoch of its stored copy",
+                setting="data.train",
+                remedy="call mpidl.fit with the object and resume=True, or set "
+                "checkpoint.accept_changes = true to continue on the copy",
+            )
         return None
     source.dataset.legacy_seeds = bool(config.data.legacy_seeds)
     spawn = config.data.start_method == "spawn"

@@ -128,10 +128,8 @@ def check_initial_values(
     if whole.length + whole.state_length <= MAX_COMPARED:
         replaced = _find_replaced(stored, config, task, state)
     if replaced is None:
-        logger.routed_warning(
-            f"{list_names(options)} changed, but parameters, buffers and attributes that "
-            "training has changed keep the checkpoint's values"
-        )
+        what = f"changing {list_names(options)} may give the model other initial values"
+        _reject(config, what, options[0], where)
     elif replaced:
         what = f"changing {list_names(options)} gives {list_names(sorted(replaced))} other values"
         _reject(config, what, options[0], where)

@@ -78,7 +78,9 @@ def test_random_transforms_are_fresh_and_resume_exactly(store):
     np.testing.assert_array_equal(weights(run.fit(epochs=1, verbose=False)), weights(straight))
     assert Path("data").exists() == store
     if store:  # another process has only the stored copy
-        frozen = mpidl.load("run").fit(epochs=1, verbose=False)
+        with raises(ConfigError, setting="data.train", match="random transforms"):
+            mpidl.load("run").fit(epochs=1, verbose=False)
+        frozen = mpidl.load("run").fit(epochs=1, verbose=False, checkpoint={"accept_changes": True})
         assert (weights(frozen) != weights(straight.fit(epochs=1, verbose=False))).any()
     else:
         with raises(ConfigError, setting="data.train"):

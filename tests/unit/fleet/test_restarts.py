@@ -1,6 +1,8 @@
 """A loop continues only its own experiment, and stops if a restart would lose its state."""
 
 import itertools
+import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -59,6 +61,89 @@ def test_another_model_stops_unless_the_same_job_restarts(monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(identity, "_command", None)
     run_program((0,), run)
+
+
+@pytest.mark.parametrize("answer", ["argument", "restart"])
+def test_a_hand_written_loop_resumes_only_its_own_model(answer, monkeypatch):
+    def run(context):
+        with build(layers=[nn.ReLU()]) as optimizer:
+            optimizer.save("run", 1)
+        with build(layers=[nn.Activation("tanh")]) as optimizer:
+            with raises(CheckpointError, match="another model"):
+                optimizer.resume("run")
+            if answer == "restart":
+                monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+                identity._command = None
+                identity._recorded.clear()
+            assert optimizer.resume("run", accept_changes=answer == "argument").step == 1
+
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(identity, "_command", None)
+    run_program((0,), run)
+
+
+def test_the_file_of_another_model_is_loaded_but_not_replaced():
+    def run(context):
+        with build(layers=[nn.ReLU()]) as optimizer:
+            optimizer.save("one.h5", 1)
+        with build(layers=[dropout := nn.Dropout(0.5)]) as optimizer:
+            assert optimizer.resume("one.h5").step == 1
+            with raises(CheckpointError, match="overwritten"):
+                optimizer.save("one.h5")
+            optimizer.save("own", 2)
+            dropout.rate = 0.1
+            assert optimizer.resume("own").step == 2
+            optimizer.resume("one.h5", accept_changes=True)
+            optimizer.save("one.h5")
+
+    run_program((0, 0), run)
+
+
+def test_each_pass_between_two_updates_has_its_own_masks_also_after_a_resume():
+    def draw(optimizer):
+        return optimizer.model.forward(np.ones((16, 3)), train=True)[0].tobytes()
+
+    def run(context):
+        with build(layers=[nn.Dropout(0.5)]) as optimizer:
+            optimizer.model.parameters.values[:6] = 1
+            masks = [draw(optimizer), draw(optimizer)]
+            optimizer.save("run")
+            masks.append(draw(optimizer))
+        with build(layers=[nn.Dropout(0.5)]) as optimizer:
+            optimizer.resume("run")
+            assert draw(optimizer) == masks[-1]
+        return masks
+
+    first, second = run_program((0, 0), run)
+    assert len({*first, *second}) == 6
+
+
+FAILING_SAVE = """
+from mpidl import fleet, nn, optim
+from mpidl.errors import CheckpointError
+from mpidl.fleet.state import LoopState
+
+def fail(*arguments):
+    raise CheckpointError("the disk is full", agreed=True)
+
+LoopState.save = fail
+fleet.init()
+model = nn.Model([nn.Dense(1)], (3,), fleet.create_ops("numpy"))
+optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model)
+for epoch in optimizer.iterate_epochs("data", 2, epochs=3, folder="run"):
+    for _ in epoch:
+        optimizer.step(0.1, count=0)
+    break
+print("the program has finished")
+"""
+
+
+@pytest.mark.ci
+def test_a_failed_save_after_a_break_fails_the_program():
+    command = [sys.executable, "-c", FAILING_SAVE]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 1 and "the disk is full" in done.stderr
+    assert "has finished" in done.stdout
 
 
 def test_the_edits_that_a_loop_makes_to_its_layers_are_restored():

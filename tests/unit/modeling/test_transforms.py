@@ -17,6 +17,7 @@ from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Activation, Conv1D, Model
 from mpidl.task.transforms import fill_forward
+from tests.support.raising import raises
 from tests.support.training.outcome import (
     command,
     in_temporary_folder,  # noqa: F401
@@ -297,9 +298,11 @@ def test_auto_follows_weights_a_teacher_and_a_resume(rng, has_transforms):
         },
         {"task": {"distill": {"run": "run"}}},
     ):
-        fitted, messages = train_automatic(**change, train={"output": "next"})
-        assert fitted == expected
-        assert ("fitted again" in messages) == (has_transforms and "safetensors" in str(change))
+        if has_transforms and "safetensors" in str(change):
+            with raises(ConfigError, setting="model.weights"):
+                train_automatic(**change, train={"output": "next"})
+            change["checkpoint"] = {"accept_changes": True}
+        assert train_automatic(**change, train={"output": "next"})[0] == expected
     assert load(train(**AUTO, resume=True, train={"epochs": 2})[0]).spec.fitted == expected
 
 

@@ -122,6 +122,15 @@ def test_input_gradients_and_rollouts_belong_to_the_caller(train, ops, rng):
         np.testing.assert_allclose(ops.to_host(frame)[:, 0], first, atol=1e-5)
 
 
+def test_the_input_of_a_training_pass_may_be_updated_in_place():
+    model = nn.Model([nn.Dense(1)], (1,), create_ops("numpy"))
+    state = np.ones((1, 1), "f4")
+    y, backward = model.forward(state, train=True)
+    state += 5
+    backward(np.ones_like(y))
+    assert model.parameters.gradient("dense1.weight") == 1
+
+
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_model_is_copied_together_with_its_optimizer(order):
     def train(model, adam):

@@ -168,6 +168,44 @@ def test_raw_data_are_normalized_as_in_the_loop() -> None:
     np.testing.assert_allclose(np.load("found.npz")["value"], module(x).detach(), atol=1e-5)
 
 
+class Operator(torch.nn.Module):  # type: ignore[name-defined,misc]
+    def __init__(self) -> None:
+        super().__init__()
+        self.branch = nn.Linear(3, 2)
+        self.trunk = nn.Linear(2, 2)
+
+    def forward(self, u: Any, y: Any) -> Any:
+        return self.branch(u) * self.trunk(y).tanh()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(4))
+def test_each_input_and_the_targets_are_scaled_by_name(seed: int) -> None:
+    rng = np.random.default_rng(seed)
+    widths = {"u": 3, "y": 2, "target": 2}
+    names = [name for name in widths if not seed or rng.random() < 0.7]
+    sizes = {name: rng.choice([1, widths[name]]) for name in names}
+    mean = {name: rng.uniform(-50, 50, size) for name, size in sizes.items()}
+    std = {name: rng.uniform(1, 9, size) for name, size in sizes.items()}
+    x = {name: torch.randn(6, widths[name]) for name in ("u", "y")}
+    module = Operator()
+    scaled = x | {"target": module(**x).detach()}
+    hvd.save_model("found", module, x, scaled["target"], mean=mean, std=std)
+    raw = {n: t.numpy() * std.get(n, 1) + mean.get(n, 0) for n, t in scaled.items()}
+    expected = raw.pop("target")
+    np.testing.assert_allclose(Predictor("found").predict(raw)["value"], expected, atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    "scaling", [{"mean": [1, 2]}, {"mean": {"v": 1}}, {"std": {"u": 0}}, {"std": {"y": [1, 2, 3]}}]
+)
+def test_a_scaling_that_fits_no_field_writes_nothing(scaling: dict[str, Any]) -> None:
+    x = {"u": torch.ones(2, 3), "y": torch.ones(2, 2)}
+    with pytest.raises(ConfigError, match=next(iter(scaling))):
+        hvd.save_model("found", Operator(), x, torch.ones(2, 2), **scaling)
+    assert not Path("found").exists()
+
+
 class Unclear(torch.nn.Module):  # type: ignore[name-defined,misc]
     def __init__(self, width: int) -> None:
         super().__init__()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.errors import MpidlError
 from mpidl.log import route_messages
 from mpidl.task.metrics import has_known_direction, is_larger_better
 from mpidl.train.evaluator import log_direction
@@ -95,13 +97,13 @@ def test_unknown_direction_gives_a_warning(maximized: Any, warnings: int) -> Non
         pytest.param(lambda net: net.eval()(net[0].weight).sum().backward(), "", id="nothing"),
     ],
 )
-def test_change_by_a_callback_gives_one_warning(change: Any, name: str, capsys: Any) -> None:
+def test_change_by_a_callback_is_an_error(change: Any, name: str) -> None:
     torch = pytest.importorskip("torch")
     Path("net.py").write_text(NET)
     original = torch.nn.Module.train
-    train(Hooks(on_epoch_end=lambda run: change(run.module)), model={"name": "net.py:Counting"})
-    warnings = [line for line in capsys.readouterr().err.splitlines() if "run.module" in line]
-    assert len(warnings) == bool(name) and all(name in line for line in warnings)
+    hooks = Hooks(on_epoch_end=lambda run: change(run.module))
+    with pytest.raises(MpidlError, match=name) if name else nullcontext():
+        train(hooks, model={"name": "net.py:Counting"})
     assert torch.nn.Module.train is original
 
 

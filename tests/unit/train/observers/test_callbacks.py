@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from pathlib import Path
 from typing import Any
@@ -279,8 +280,9 @@ def test_the_module_is_a_current_copy(kind: str, request: pytest.FixtureRequest)
 
     def meddle(run: Any) -> None:
         outputs.append(run.module(x).detach())
-        run.module.train()(torch.randn(5, 3)).sum().backward()
-        torch.optim.SGD(run.module.parameters(), 1).step()
+        module = copy.deepcopy(run.module)
+        module.train()(torch.randn(5, 3)).sum().backward()
+        torch.optim.SGD(module.parameters(), 1).step()
         torch.set_grad_enabled(False)
 
     train(output="plain", epochs=2, **settings)
