@@ -77,7 +77,7 @@ def check_training(comm, rank, size, folder):
     with fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model) as optimizer:
         assert optimizer.step(0.1, count=1).count == size
     assert not fleet.should_stop(comm=comm)
-    model.parameters.values[...] = rank + 1
+    model.parameters.values[...] = 1
     assert mpidl.load_model(mpidl.save_model(folder / "m.h5", model, comm=comm))([[1.0]]) == 2
 
 

@@ -33,6 +33,7 @@ def test_each_rank_draws_a_part_and_all_have_the_same_bits(
     alone = build().parameters
     alone.initialize(3)
     parameters = build().parameters
+    parameters._mark_all_set()  # as for each model that mpidl builds
     drawn: list[str] = []
     draw = parameters.initial
     monkeypatch.setattr(parameters, "initial", lambda *args: drawn.append(args[0]) or draw(*args))

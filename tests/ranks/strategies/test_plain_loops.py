@@ -1,4 +1,4 @@
-"""The README's loop trains as a fleet loop does, or a warning names the layer that differs."""
+"""The README's loop trains as a fleet loop does, or an error names the layer that needs ranks."""
 
 import copy
 
@@ -63,10 +63,11 @@ def check_seeds(seeds, ops, job, warnings):
         model, loss = draw_model(seed, ops, comm=job if seed % 2 else job.comm)
         assert is_close(train_plainly(seed, model, loss, job), expected), (seed, model)
         assert not warnings, seed
-        is_equal = is_close(train_plainly(seed, *draw_model(seed, ops), job), expected)
-        named = {layer.kind for layer in model.walk() if f" {layer.name} " in " ".join(warnings)}
-        assert is_equal or named, (seed, model)
-        assert len(named) == len(warnings) and named <= {"batch_norm", "mixture_of_experts"}
+        if job.size > 1 and (model.needs_collective or "mixture_of_experts" in repr(model)):
+            with raises(ConfigError, match="no communicator"):
+                train_plainly(seed, *draw_model(seed, ops), job)
+        else:
+            assert is_close(train_plainly(seed, *draw_model(seed, ops), job), expected), seed
 
 
 @pytest.mark.ranks(1, 3)

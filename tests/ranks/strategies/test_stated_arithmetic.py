@@ -3,6 +3,7 @@
 import copy
 import pickle
 import re
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -100,18 +101,15 @@ def test_the_same_model_includes_its_scaling(part, logged, context, tmp_path):
 
     model = build(nn.Affine(value("layer")))
     scaling = mpidl.Normalization(model, {"x": (value("input"), 1)}, {"y": (0, value("target"))})
-    mpidl.save_model(
-        context.bcast_object(str(tmp_path / "m.h5"), str), model, scaling, comm=context
-    )
-    assert [part in text and "rank 2" in text for text in logged()] == [True] * (part != "nothing")
+    file = context.bcast_object(str(tmp_path / "m.h5"), str)
+    with nullcontext() if part == "nothing" else raises(ConfigError, match=f"rank 2 .*{part}"):
+        mpidl.save_model(file, model, scaling, comm=context)
     fleet.init()
     sgd = optim.SGD(model.parameters, model.ops)
-    fleet.distributed_optimizer(sgd, model, normalization=scaling).close()
-    assert sum("different scalings" in text for text in logged()) == (part in ("input", "target"))
+    with raises(ConfigError, match=part) if part in ("input", "target") else nullcontext():
+        fleet.distributed_optimizer(sgd, model, normalization=scaling).close()
     saved = scaling if context.is_root else None
-    sgd = optim.SGD(model.parameters, model.ops)
     fleet.distributed_optimizer(sgd, model, normalization=saved).close()
-    assert sum("different scalings" in text for text in logged()) == (part in ("input", "target"))
     loaded = mpidl.load_model(mpidl.save_model(tmp_path / f"{context.rank}.h5", model, scaling))
     if part == "nothing":
         np.testing.assert_array_equal(loaded.predict(np.eye(3), comm=context), loaded(np.eye(3)))
