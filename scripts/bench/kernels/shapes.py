@@ -23,6 +23,7 @@ from torch import nn
 
 from mpidl import nn as layers
 from mpidl.backend import create_ops
+from mpidl.nn.ownership import borrowing
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.observe.table import markdown_table
 
@@ -109,7 +110,12 @@ def make_passes(case: Case) -> dict[str, Callable[[], object]]:
     x = space.get("x", case.batch, np.float32)
     dy = space.get("dy", (len(x), *model.output_shape), np.float32)
     x[...], dy[...] = (rng.standard_normal(array.shape, np.float32) for array in (x, dy))
-    passes = {"mpidl": lambda: model.forward(x, train=True)[1](dy, None)}
+
+    def run_layer() -> None:
+        with borrowing:  # a layer within a model copies neither its input nor its output
+            model.forward(x, train=True)[1](dy, None)
+
+    passes = {"mpidl": run_layer}
     is_last = isinstance(case.module, nn.Linear | nn.LayerNorm)
     for layout in {torch.contiguous_format, FORMATS.get(x.ndim, torch.contiguous_format)}:
         module = copy.deepcopy(case.module).to(memory_format=layout)

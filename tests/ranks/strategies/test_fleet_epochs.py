@@ -278,7 +278,8 @@ def test_a_change_of_the_weights_lasts_or_is_an_error(name, when, context):
         except ConfigError as error:
             is_rejected = "discard" in error.what
         is_rejected = context.comm.allreduce(is_rejected) > 0
-    assert is_rejected == (name in ASYNCHRONOUS and name != "hogwild" and when != "loaded")
+    is_kept = name == "hogwild" or when == "loaded" or (name, when) == ("async_gossip", "before")
+    assert is_rejected == (name in ASYNCHRONOUS and not is_kept)
     assert is_rejected or weights(optimizer)[0] > 50
 
 

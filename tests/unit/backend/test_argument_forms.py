@@ -10,6 +10,7 @@ import mpidl
 from mpidl import nn, optim
 from mpidl.backend import select
 from mpidl.errors import BackendError
+from mpidl.nn.ownership import borrowing
 from tests.gpu.mock_cupy.counters import counted
 from tests.gpu.mock_cupy.settings import configured
 from tests.ranks.gpus import fresh_gpus
@@ -96,7 +97,8 @@ def test_a_graph_reports_an_invalid_id(gpu):
 def test_a_replay_repeats_the_copy_of_a_view():
     ops, outputs = mpidl.create_ops("numpy"), np.zeros((2, 4), np.float32)
     loss, results = nn.MSELoss(ops), []
-    replay = ops.record(lambda: results.append(loss(outputs[:, ::2], np.zeros((2, 2)), 2)))
+    with borrowing:
+        replay = ops.record(lambda: results.append(loss(outputs[:, ::2], np.zeros((2, 2)), 2)))
     outputs += 3
     replay()
     assert results[0].total == 18

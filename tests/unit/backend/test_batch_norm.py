@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from mpidl.backend.contract.normalization import ChannelNorm
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import BatchNorm, Conv2D, GroupNorm, Model, Recompute, Residual
+from mpidl.nn.ownership import borrowing
 from tests.gpu.mock_cupy.harness import HostModule
 
 pytestmark = pytest.mark.slow
@@ -177,7 +178,7 @@ def test_a_layer_asks_the_host_for_nothing(gpu_ops: Any) -> None:
         model.forward(x, train=True)[1](dy, None)
 
     run()
-    with counted() as asked:
+    with borrowing, counted() as asked:
         run()
     assert not asked.waits and not asked.to_host and not asked.to_device and not asked.operations
     assert asked.launches == 2 * 6 + 2 + 6  # two more where ranks add up sums

@@ -129,7 +129,9 @@ def test_a_break_that_may_answer_a_stop_skips_no_step(tmp_path, source):
 
 def test_an_untouched_model_is_initialized_with_the_seed():
     def run(context):
-        optimizer = build(layers=[nn.ReLU(), nn.Dense(1)], seed=5)
+        model = nn.Model([nn.Dense(2), nn.Dense(1)], (3,), fleet.create_ops("numpy"))
+        sgd = optim.SGD(model.parameters, model.ops)
+        optimizer = fleet.DistributedOptimizer(sgd, model, seed=5)
         values = optimizer.values().copy()
         optimizer.model.parameters.initialize(5)
         assert values.any() and np.array_equal(values, optimizer.values())

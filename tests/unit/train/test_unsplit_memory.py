@@ -13,11 +13,11 @@ NETS = """
 from mpidl import nn
 
 
-def plain(shape, outputs):
+def plain(input_shape, outputs):
     return [nn.Dense(outputs)]
 
 
-def normalized(shape, outputs):
+def normalized(input_shape, outputs):
     return [nn.BatchNorm(), nn.Dense(outputs)]
 """
 

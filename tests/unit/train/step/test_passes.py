@@ -242,7 +242,8 @@ def test_a_pass_that_copies_its_arrays_is_not_recorded() -> None:
     ops, x = NumpyOps(), np.ones((2, 4), np.float32)
     model = Model([Dense(3)], (4,), ops)
     passes, labels = MicroBatchRunner(model, CrossEntropy(ops), graphs=True), np.array([0, 0], "i4")
-    model.parameters.values[-3:] = 1, 0, 0
+    model.parameters.assign("dense1.weight", 0)
+    model.parameters.assign("dense1.bias", np.array([1, 0, 0]))
     assert [passes.run(x, labels, 2, None).correct for _ in range(4)] == [2] * 4
     labels[...] = 1
     assert passes.run(x, labels, 2, None).correct == 0
