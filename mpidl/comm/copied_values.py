@@ -30,7 +30,7 @@ def _has_generator_state(value: object) -> bool:
     if isinstance(value, Mapping):
         return "bit_generator" in value or any(map(_has_generator_state, value.values()))
     if isinstance(value, np.ndarray):
-        return value.dtype == np.uint8 and value.shape == (TORCH_STATE_BYTES,)
+        return bool(value.dtype == np.uint8 and value.shape == (TORCH_STATE_BYTES,))
     if not isinstance(value, list | tuple):
         return False
     if len(value) == 5 and isinstance(value[0], str) and value[0] == "MT19937":

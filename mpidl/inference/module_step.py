@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -55,15 +55,15 @@ class ModuleStep:
 
     def _make_batch(self, x: Array) -> dict[str, torch.Tensor]:
         model = self.model
-        x = model._prepare_input(x, takes_ids=model.takes_ids)
-        if self._is_converted and isinstance(x, FieldBatch):
-            x = FieldBatch({name: model.ops.to_host(array) for name, array in x.arrays.items()})
+        arrays: Array | FieldBatch = model._prepare_input(x, takes_ids=model.takes_ids)
+        if self._is_converted and isinstance(arrays, FieldBatch):
+            arrays = FieldBatch({name: model.ops.to_host(a) for name, a in arrays.arrays.items()})
         elif self._is_converted:
-            x = model.ops.to_host(x)
+            arrays = model.ops.to_host(cast(Array, arrays))
         arguments = replace(self._source.arguments, packer=None)
         dtype = torch.int64 if model.takes_ids else getattr(torch, model.parameters.dtype.name)
         dtype = getattr(self._source, "input_dtype", dtype)
-        inputs = arguments.tensors(x, dtype, self._runner.device, copy=True)
+        inputs = arguments.tensors(arrays, dtype, self._runner.device, copy=True)
 
         def collect(tensors: Any = None, /, **named: torch.Tensor) -> dict[str, torch.Tensor]:
             if named:

@@ -90,7 +90,8 @@ def keep_pretrained_normalization(
         )
 
 
-def _read_processor(name: str) -> dict[str, Any] | None:
+def _read_processor(name: str) -> object:
+    """Return the settings of a model's image processor; None if they cannot be fetched."""
     from mpidl.files.weight_index import read_json_config
     from mpidl.pretrained.hub import find_file
 

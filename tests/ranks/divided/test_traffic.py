@@ -72,6 +72,7 @@ def pass_layers(layers: Any, case: Case, division: Division) -> Model:
     layers, own = division.divide(layers, case.shape, case.split)
     model = Model(layers, case.shape, NumpyOps(), part=own)
     model.parameters.initialize(1)
+    model.runtime.sample_weight = 1.0
     shape = case.shape
     if division.samples is not None:
         shape = division.samples.own_shape(0, shape)
