@@ -117,12 +117,13 @@ else: {third}"""
 @pytest.mark.parametrize("ending", ["pass", "MPI.Finalize()"])
 def test_the_ranks_that_find_a_fault_report_it_once(ending, run):
     code = """init()
-model = nn.Model([nn.Dense(2), nn.BatchNorm(), nn.Dense(2)], (4,), create_ops("numpy"))
-model.parameters.initialize(0, ["dense2.weight"] if rank else None)
-model.forward(np.eye(4), train=True)
+from mpidl.log import logger
+if rank:
+    logger.shared_warning("a fault of some ranks")
+logger.shared_warning("a fault of all ranks")
 """
     ended = run(code + ending)
-    counts = [ended.err.count(name) for name in ("dense1.weight", "batch_norm1")]
+    counts = [ended.err.count(name) for name in ("of some ranks", "of all ranks")]
     assert ended.status == 0 and counts == [1, 1], ended.err
 
 
