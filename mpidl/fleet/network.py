@@ -155,6 +155,8 @@ class LoopNetwork:
         self.position: LoopPosition | None = None
         self._served_steps = 0
         self._updates = 0  # of this job
+        # Later, an asynchronous rank that has taken no step may hold the moments of other ranks.
+        self._is_new = True
         self.automatic_start = _initialize(model, seed)
         values = model.parameters.values.copy()  # the strategy may move the parameters
         self._resources = RunResources()
@@ -261,8 +263,9 @@ class LoopNetwork:
             self.checkpoints.lock.before_step()
         self._state_arithmetic()
         self.safeguards.before_step(lr)
-        if not self._updates:
+        if self._is_new:
             self._require_count()
+            self._is_new = False
         self.passes.finish(local.count)
         if self._lacks_length:
             self._lacks_length = False
@@ -364,6 +367,7 @@ class LoopNetwork:
             self.safeguards.check_weights()
         with self._resources.collect():
             self._shared.synchronize()
+        self._is_new = False
         sums = self.strategy.synchronize()
         self.safeguards.record_weights()
         asked = sums.stop
@@ -416,6 +420,7 @@ class LoopNetwork:
     def restore(self, path: Path, snapshot: Snapshot) -> RunState:
         """Load the network, and return the rest of the run state. Collective."""
         state, steps = self.checkpoints.restore(path, snapshot)
+        self._is_new = False
         self.begin(steps)
         self.model.runtime._count_passes(int(state.take_number(PASSES, 0)))
         self._served_steps = snapshot.meta.step

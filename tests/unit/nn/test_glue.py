@@ -122,6 +122,7 @@ def test_padded_logits_equal_the_cpu(gpu_ops, tied, bias, options):
 
 def test_a_loss_with_channel_weights_is_captured(gpu_ops):
     model = nn.Model([nn.Dense(3)], (4,), gpu_ops)
+    model.parameters.assign("dense1.weight", 0)
     passes = MicroBatchRunner(model, nn.MSELoss(gpu_ops, weights=(1.0, 2.0, 0.5)), graphs=True)
     x, y = (gpu_ops.to_device(np.ones((2, size), np.float32)) for size in (4, 3))
     totals = [passes.run(x, y, 2, None).total for _ in range(3)]

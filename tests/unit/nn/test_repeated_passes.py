@@ -172,6 +172,7 @@ def test_every_layer_works_in_pooled_memory_and_in_replays(use_c, rng, monkeypat
             for _ in range(2)
         )
         plain.ops.folds_norms = False
+        model.runtime.key = plain.runtime.key = 0, 0, 0
         passes = [MicroBatchRunner(m, nn.MSELoss(m.ops), graphs=m is model) for m in (model, plain)]
         x = draw(model, rng)
         y = np.ones((len(x), *model.output_shape), np.float32)
