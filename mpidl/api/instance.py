@@ -52,25 +52,24 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         ConfigError: The rebuilt module gives different outputs on the training data.
     """
     from mpidl.models.weights import instance
-    from mpidl.nn.torch.tracking.effects import describe_lost_eval_mode
+    from mpidl.nn.torch.tracking.effects import find_eval_parts
     from mpidl.nn.verify.attributes import find_gradient_hooks
 
-    if lost := describe_lost_eval_mode(module):
-        logger.warning(f"{WHERE}: {lost}")
+    eval_parts = find_eval_parts(module)
     rebuild = _rebuild_step if is_custom(config) else _rebuild_model
     tensors, python_state, warning = rebuild(module, config)
     if warning:
         logger.warning(warning)
     if hooked := find_gradient_hooks(module):
         logger.warning(f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}")
-    digest = hashlib.sha256(python_state)
+    digest = hashlib.sha256(python_state + " ".join(eval_parts).encode())
     for tensor in tensors.values():
         digest.update(np.asarray(tensor).tobytes())
     # An encrypted file is never reused: it may have other recipients, and a digest would leak.
     name = secrets.token_hex(6) if choose_protection() else digest.hexdigest()[:12]
     path = folder / f"{type(module).__name__}-{name}.safetensors"
     if not path.is_file():
-        save_module_tensors(tensors, python_state, path)
+        save_module_tensors(tensors, python_state, path, eval_parts)
     current_operation().sign(path)
     return path.absolute()
 

@@ -24,6 +24,7 @@ from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.model import BackwardPass
 from mpidl.task import InputSpec, Task
 from mpidl.task.classification import ClassTask, Multilabel, Segmentation
+from mpidl.task.probabilities import pull_gradient
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout, join_scales
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, fill_forward, find_imputed
@@ -93,7 +94,10 @@ class Linearization:
         self._x = np.array(units.ops.to_host(units.to_inputs(arrays)))
         self._logits: Floats | None = None
         if isinstance(units.task, ClassTask | Multilabel):
-            self._logits = self._network.run(through, self._x).astype(np.float64)
+            self._outputs = self._network.run(through, self._x).astype(np.float64)
+            self._logits = self._outputs
+            if units.spec.meaning.returns_probabilities:
+                self._logits = units.task._select_prediction(self._outputs)
         self._log_slopes: Floats | None = None  # of the predictions, (points, channels)
         if scale := units.task._target_log:
             assert isinstance(units.task, Regression | Rollout)
@@ -106,6 +110,9 @@ class Linearization:
         task = self._units.task
         if self._logits is not None:
             doutputs = _of_probabilities(task, self._logits, dy)
+            if task.spec.meaning.returns_probabilities:
+                are_exclusive = isinstance(task, ClassTask)
+                doutputs = pull_gradient(doutputs, self._outputs, are_exclusive=are_exclusive)
         else:
             doutputs = _of_values(task, dy)
         if self._log_slopes is not None:

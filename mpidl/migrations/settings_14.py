@@ -63,7 +63,13 @@ def migrate(tree: Tree) -> dict[str, Any]:
         train.setdefault("round_micro_batches", False)
     if data.get("source") or _is_custom_dataset(data["train"]):
         data.setdefault("legacy_seeds", True)  # absent up to 0.4.0
+    if any(":" in str(_read_name(settings.get(name))) for name in ("model", "loss")):
+        train.setdefault("loss_per_micro_batch", True)  # the user's code never got a whole batch
     return settings
+
+
+def _read_name(section: Any) -> Any:
+    return section.get("name") if isinstance(section, Mapping) else section
 
 
 def drop_removed(tree: Tree) -> dict[str, Any]:

@@ -53,6 +53,8 @@ from mpidl.sync.conflicts import reject_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.task import AUTO, Task
+from mpidl.task.probabilities import ProbabilityLoss
+from mpidl.task.regression import Regression
 from mpidl.usercode.code import is_code
 from mpidl.usercode.construction import construction_options
 from mpidl.usercode.python_state import PythonState
@@ -387,7 +389,15 @@ def build_loss(config: LossConfig, task: Task, ops: Ops, state: RunState | None 
     loss = build_chosen_loss(config, task, ops)
     if state is not None:
         load_loss_state(loss, state)
-    return task.loss_of_sample(loss)
+    return adapt_loss(loss, task)
+
+
+def adapt_loss(loss: Loss, task: Task) -> Loss:
+    """Adapt the result of `build_chosen_loss` to the task's targets and the model's outputs."""
+    adapted = task.loss_of_sample(loss)
+    if task.spec.meaning.returns_probabilities and not loss.is_own:
+        return ProbabilityLoss(adapted)
+    return adapted
 
 
 def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
@@ -398,11 +408,14 @@ def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
 
 
 def follow_series_order(loss: Loss, task: Task) -> Loss:
-    """Make a PyTorch loss take outputs, series and targets in the form of the run."""
+    """Make a PyTorch loss take outputs, series and targets in the form and the units of the run."""
     if hasattr(loss, "transposes_series") and hasattr(loss, "packed"):
         torch_loss = cast("TorchLoss", loss)
         torch_loss.packed = task.spec.packed
         torch_loss.target_form = task.spec.target_form or None
+        torch_loss.is_sum = bool(task.spec.has_summed_loss)
+        if task.spec.meaning.target_scaling == "network":
+            torch_loss.output_scales = cast(Regression, task).scales
         labels = task.spec.target.fields
         torch_loss.has_column_targets = len(labels) == 1 and GIVEN_AS in (labels[0].reference or {})
     if task.spec.series_channels_first and hasattr(loss, "transposes_series"):
@@ -423,7 +436,7 @@ def try_loss(
     Args:
         loss: The result of `build_chosen_loss`. A built-in loss is not tested.
         fields: The fields of the dataset, by name.
-        samples: Samples of the dataset. If None, two all-zero samples are used.
+        samples: Samples of the dataset. If None, made-up samples are used.
         example: Outputs of the model, which replace random ones if they are finite.
 
     Raises:
@@ -431,13 +444,13 @@ def try_loss(
     """
     if not loss.is_own:
         return
-    zeros = {name: np.zeros((2, *field.shape), field.dtype) for name, field in fields.items()}
-    arrays = samples or zeros
+    arrays = samples or {name: _make_up_samples(field) for name, field in fields.items()}
     numbers = np.arange(len(next(iter(arrays.values()))))
     targets = task.targets(task.draw(arrays, numbers, (0, 0), 0))  # a window of a trajectory
     outputs = np.random.default_rng(0).random((len(targets), *output_shape)).astype(task.dtype)
     if example is not None and np.isfinite(example).all():
-        outputs = np.resize(example, outputs.shape).astype(task.dtype)
+        share = outputs[:, :1]  # mixtures of valid rows differ, and are valid too
+        outputs = (share * example[0] + (1 - share) * example[-1]).astype(task.dtype)
     has_gaps = task.leaves_out and any(field.present < 1 for field in task.spec.target.fields)
     if has_gaps:
         targets.flat[0] = np.nan  # the samples may happen to be complete
@@ -456,6 +469,14 @@ def try_loss(
             )
 
     loss.try_on(call)
+
+
+def _make_up_samples(field: Field) -> np.ndarray:
+    """Return two samples of zeros, of which a class label has its first and its last class."""
+    samples = np.zeros((2, *field.shape), field.dtype)
+    if field.role == "label" and field.classes and not field.shape:
+        samples[1] = field.classes - 1
+    return samples
 
 
 def check_same_model(model: Model, context: Context) -> None:

@@ -1,4 +1,4 @@
-"""Sets up a custom loss: its trainable parameters, a test call, and a micro-batching warning."""
+"""Sets up a custom loss: its trainable parameters, and the samples and findings of its trial."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.nn import Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, OF_LOSS
@@ -24,13 +25,7 @@ from mpidl.usercode.code import is_code
 if TYPE_CHECKING:
     from mpidl.nn.torch.loss import TorchLoss
 
-SPLIT_WARNING = (
-    "the loss is not a mean over samples, but it is computed for each micro-batch "
-    "(train.micro_batches = {count}, on {ranks} rank(s)) and averaged, so training differs from "
-    "one pass over the batch. Return a pair (sum, count), which is normalized over the global "
-    "batch{unless}. A loss of several such terms, or one that compares samples, needs a "
-    "training_step; or train on one rank with train.micro_batches = 1"
-)
+PER_MICRO_BATCH = "train.loss_per_micro_batch"
 
 
 def has_own_loss(config: LossConfig) -> bool:
@@ -87,16 +82,18 @@ def record_loss_trial(spec: InputSpec, loss: TorchLoss) -> InputSpec:
     if loss.target_form:
         spec = replace(spec, target_form=loss.target_form)
         logger.info(loss.form_note)
+    if loss.is_sum:
+        spec = replace(spec, has_summed_loss=True)
     if spec.interface and spec.packed and spec.packed.index in loss.ignored_outputs:
         spec = replace(spec, interface=replace(spec.interface, has_idle_prediction=True))
     return spec
 
 
-def describe_split(loss: Loss, micro_batches: int, ranks: int) -> str:
-    """Return a warning if the loss depends on how the batch is split, or else ""."""
-    if warning := getattr(loss, "form_warning", ""):  # it is the cause, on any number of ranks
-        return str(warning)
-    if not loss.depends_on_split or micro_batches * ranks == 1:
-        return ""
-    unless = "" if loss.has_weights else " without [privacy], task.distill and parallel.sequence"
-    return SPLIT_WARNING.format(count=micro_batches, ranks=ranks, unless=unless)
+def refuse_gather(reason: str) -> ConfigError:
+    """Return the error for a loss that couples samples, but cannot get the whole batch."""
+    return ConfigError(
+        f"the loss is no mean over samples, and needs the whole batch, but {reason}",
+        setting=PER_MICRO_BATCH,
+        remedy=f"set {PER_MICRO_BATCH} = true to average the losses of the micro-batches, which "
+        "gives another gradient; or return a mean over samples",
+    )

@@ -170,7 +170,8 @@ def choose_task(
             moves_channels=takes_maps(config),
             trusts_names=has_any_space(config),
         )
-    spec = scale_targets(spec, data, are_normalized=name == "regression" and options.normalize)
+    are_normalized = name == "regression" and options.normalize is not False
+    spec = scale_targets(spec, data, are_normalized=are_normalized)
     spec = _as_learned(spec, config)
     spec = _with_input_options(spec, data, features, where)
     task = TASKS[name](options, _name_targets(spec, manifest, reader))

@@ -17,12 +17,10 @@ from mpidl.config import Config
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DryRunError, Reason, find_reason
 from mpidl.log import logger
-from mpidl.messages import list_names
 from mpidl.modeling.custom_loss import has_own_loss
 from mpidl.modeling.prediction import SETTING, locate_prediction, relocate_prediction
 from mpidl.nn import Layer, Model
 from mpidl.nn.frozen import TORCH
-from mpidl.nn.losses.base import Loss
 from mpidl.nn.module_interface import (
     OR_STEP,
     ModuleInterface,
@@ -245,19 +243,10 @@ def log_interface(task: Task, prediction: int | str | None) -> None:
     logger.info(text)
 
 
-def warn_of_ignored_outputs(model: Model, loss: Loss) -> None:
-    """Warn of parameters that only affect packed outputs which the tested loss has ignored."""
-    if not (ignored := getattr(loss, "ignored_outputs", None)):
-        return
-    sources = cast("TorchModule", model.layers[0]).output_sources
-    trained = {name for n, names in enumerate(sources) if n not in ignored for name in names}
-    for output, names in zip(find_structure(model.layers[0]).names, sources, strict=False):
-        if idle := sorted(names - trained):
-            logger.warning(
-                f"the loss ignores the output {output}, so the gradient of {list_names(idle)} is "
-                "zero. Unlike in PyTorch, weight decay still applies\n  what to do: use that "
-                "output in the loss, or return it with .detach()"
-            )
+def skip_ignored_outputs(model: Model, ignored: Iterable[int]) -> None:
+    """Give the parameters behind packed outputs no gradient while the loss ignores these."""
+    if packer := cast("TorchModule", model.layers[0]).arguments.packer:
+        packer.idle = frozenset(ignored)
 
 
 def note_unpassed_fields(task: Task, config: Config, manifest: Manifest) -> None:

@@ -115,6 +115,13 @@ def _list_blocks(whole: PackedOutputs, task: Task) -> list[PackedOutputs]:
     return []
 
 
+def check_pairing(task: Task, wanted: int | str | None) -> None:
+    """Raise `ConfigError` if another output or label could be meant."""
+    if doubt := doubt_pairing(task, wanted):
+        what, _, remedy = doubt.partition("\n  what to do: ")
+        raise ConfigError(what, setting=SETTING, remedy=remedy)
+
+
 def doubt_pairing(task: Task, wanted: int | str | None) -> str:
     """Return a warning if another output or label could be meant, or else ""."""
     packed, interface = task.spec.packed, task.spec.interface
@@ -130,6 +137,8 @@ def doubt_pairing(task: Task, wanted: int | str | None) -> str:
     is_narrower = (len(shape) < 2 and math.prod(shape) < labels for shape in structure.shapes)
     if interface.has_idle_prediction:
         doubt = "the loss ignores it"
+    elif task.spec.meaning.has_tested_prediction:
+        return ""
     elif len(choices) > 1:
         doubt = "another output fits it too"
     elif labels <= LISTED and any(is_narrower):
@@ -158,7 +167,7 @@ def describe_output_units(task: Task) -> str:
     text = f"value is {source} in the data's units; {others}: as the module returns it"
     if task._target_log:
         text += ", on the scale of data.log"
-    if not task.options.normalize:
+    if not cast(Regression, task).is_normalized or task.spec.meaning.target_scaling == "network":
         return text
     mean, std = (
         ", ".join(f"{number:.7g}" for number in numbers[:8]) + (", ..." if len(numbers) > 8 else "")

@@ -8,21 +8,11 @@ from mpidl.data.schema.axes import may_have_channels_first
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan_options import write_option
 from mpidl.log import logger
-from mpidl.nn import Loss, Model, Softmax
-from mpidl.nn.specs import BOUNDED_ACTIVATIONS
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.spec import CUSTOM
 from mpidl.usercode.code import is_code
 
-# PyTorch's losses whose targets are counts, probabilities or signs
-BOUNDED_LOSSES = {
-    *("PoissonNLLLoss", "BCELoss", "BCEWithLogitsLoss", "KLDivLoss", "CrossEntropyLoss"),
-    *("SoftMarginLoss", "MultiLabelSoftMarginLoss", "HingeEmbeddingLoss", "poisson_nll_loss"),
-    *("binary_cross_entropy", "binary_cross_entropy_with_logits", "kl_div", "cross_entropy"),
-}
-LOGIT_TASKS = ("classification", "multilabel", "segmentation", "language_model")
 MANY_CLASSES = 20  # more classes without names may be the values of a quantity
-RAW_TARGETS = 'task.name = "regression", task.normalize = false'
 
 
 def is_scaled(field: FieldSpec) -> bool:
@@ -54,8 +44,16 @@ def log_preprocessing(task: Task, model: str, loss: str, *, is_stored: bool) -> 
         parts.append(f"transformed by {', '.join(spec.fitted.settings)}")
     if spec.task == "rollout" or not spec.target.fields:
         parts.append("targets are scaled like the inputs")
+    elif spec.meaning.target_scaling == "network":
+        parts.append(
+            "outputs are standardized, and the loss gets the data's units (task.normalize)"
+        )
+    elif spec.meaning.target_scaling == "none":
+        parts.append("targets are not scaled, as the model or the loss requires (task.normalize)")
     elif any(map(is_scaled, spec.target.fields)):
-        parts.append(f"targets are standardized (off: {RAW_TARGETS})")
+        parts.append("targets are standardized (off: task.normalize = false)")
+    elif spec.meaning.returns_probabilities:
+        parts.append("outputs are probabilities")
     else:
         parts.append("targets are not scaled")
     logger.status(f"scaling: {'; '.join(parts)}")
@@ -83,54 +81,6 @@ def _describe_input(field: FieldSpec, spec: InputSpec) -> str:
     axes = " and ".join(str(axis + 1) for axis in channels)
     place = f"its channels on axis {axes}" if channels else "one channel"
     return f"of {shape} has {place} ({option}) and {scaling}"
-
-
-def warn_of_bounds(task: Task, model: Model, loss: Loss) -> None:
-    """Warn if standardized targets are outside the range of the loss or of the last layer."""
-    if task.spec.task != "regression" or not any(any(f.mean) for f in task.spec.target.fields):
-        return
-    function = getattr(loss, "function", None)
-    names = {getattr(kind, "__name__", "") for kind in (function, *type(function).__mro__)}
-    reasons = [f"{name} expects unscaled targets" for name in sorted(names & BOUNDED_LOSSES)]
-    if bound := _name_last_activation(model):
-        reasons.append(f"the module ends in {bound}, which cannot reach all of them")
-    if reasons:
-        logger.warning(
-            f"the targets are standardized, but {' and '.join(reasons)}\n"
-            f"  what to do: set {RAW_TARGETS}"
-        )
-
-
-def doubt_logits(task: str, model: Model, loss: str = "") -> str:
-    """Return a warning if the named task or loss takes probabilities for logits, or else ""."""
-    if task not in LOGIT_TASKS and loss != "bce":
-        return ""
-    activation = _name_last_activation(model)
-    if activation not in ("Sigmoid", "Softmax"):  # log-probabilities are valid logits
-        return ""
-    return (
-        f"the model must return logits, but ends in {activation}; mpidl applies a sigmoid or "
-        "softmax itself, so the resulting probabilities are wrong\n"
-        f"  what to do: remove the final {activation}; a custom loss must then take logits, as "
-        "BCEWithLogitsLoss and CrossEntropyLoss do"
-    )
-
-
-def _name_last_activation(model: Model) -> str:
-    """Return the bounded activation that ends a module or a list of layers, or ""."""
-    for layer in reversed(model.layers):
-        if getattr(layer, "has_relu", False) is True:  # fused with its layer
-            return "Relu"
-        if isinstance(layer, Softmax) and layer.log:
-            return "LogSoftmax"
-        if layer.kind not in ("reshape", "flatten"):
-            name = getattr(layer, "activation", None)
-            if not isinstance(name, str):  # a custom layer may keep an array under that name
-                name = getattr(layer, "function", layer.kind)
-            if isinstance(name, str) and name.title() in BOUNDED_ACTIVATIONS:
-                return name.title()
-            break
-    return str(getattr(model.layers[0], "_bound", ""))
 
 
 def describe_series_order(name: str, field: Field, *, is_module: bool) -> str:

@@ -51,7 +51,8 @@ class TaskConfig(Choice, frozen=True):
             allowed.
         maximize: Metrics of a custom step or callback for which larger is better, when used in
             `task.best` or `optim.plateau.metric`. By default, names such as "val_accuracy", "dice"
-            and "auc" are maximized, and all others are minimized.
+            and "auc" are maximized, and names such as "mae" and "error" are minimized. Any other
+            name needs this setting; [] minimizes it.
         predict_change: Residual forecasting, for windows, maps and rollouts: the model gets the
             earlier steps minus the last one, and predicts the change in units of its spread.
         linear_path: Fit ridge or logistic regression before training, and add it to the model's

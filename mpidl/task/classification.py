@@ -22,6 +22,7 @@ from mpidl.options import Fraction, NotNegative, Section
 from mpidl.task.base import Task, TaskData
 from mpidl.task.distill import SoftClasses, SoftLabels
 from mpidl.task.metrics import Accuracy, ConfusionMatrix, Metric, MultilabelF1, TopKAccuracy
+from mpidl.task.probabilities import to_logits
 from mpidl.task.spec import OTHER_DATA, FieldSpec, Shape, TargetSpec
 from mpidl.task.variables import TargetVariable
 
@@ -42,6 +43,12 @@ class ClassTask(Task):
     @property
     def output_sizes(self) -> Sequence[int]:
         return [self.classes]
+
+    def _select_prediction(self, outputs: Any) -> Any:
+        selected = super()._select_prediction(outputs)
+        if self.spec.meaning.returns_probabilities:
+            return to_logits(selected, are_exclusive=True)
+        return selected
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
         logits = self._to_stored_order(self._select_prediction(outputs))
@@ -306,6 +313,12 @@ class Multilabel(Task):
     def make_metrics(self) -> list[Metric]:
         threshold = min(max(self.options.threshold, 1e-12), 1 - 1e-12)
         return [MultilabelF1(self.labels, math.log(threshold / (1 - threshold)))]
+
+    def _select_prediction(self, outputs: Any) -> Any:
+        selected = super()._select_prediction(outputs)
+        if self.spec.meaning.returns_probabilities:
+            return to_logits(selected, are_exclusive=False)
+        return selected
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
         logits = self._select_prediction(outputs).reshape(len(outputs), self.labels)

@@ -54,10 +54,11 @@ class Regression(Task):
 
         Attributes:
             normalize: Train on (target - mean) / std, using the dataset's statistics (per channel
-                if available). It also applies if `task.name` is "auto".
+                if available). It also applies if `task.name` is "auto". By default true, unless a
+                custom model or loss needs the data's units (docs/reference/pytorch.md#scaling).
         """
 
-        normalize: bool = True
+        normalize: bool | None = None
 
     losses = ("mse", "mae", "huber", "relative_l2", "h1", "bce")
     has_rows = True
@@ -86,7 +87,7 @@ class Regression(Task):
         specs = []
         for name, field in data.labels.items():
             mean, std = normalization(field, data.layout)
-            if options.normalize:
+            if options.normalize is not False:
                 specs.append(FieldSpec.of(name, field, mean, std))
             else:
                 specs.append(replace(FieldSpec.of(name, field), center=mean))
@@ -107,6 +108,11 @@ class Regression(Task):
                     column=expected.name,
                     remedy=OTHER_DATA,
                 )
+
+    @property
+    def is_normalized(self) -> bool:
+        """Whether the network's outputs are standardized."""
+        return self.options.normalize is not False and self.spec.meaning.target_scaling != "none"
 
     @property
     def shape(self) -> Shape:
@@ -212,7 +218,7 @@ class Regression(Task):
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         stored = self._stored_targets(arrays)
-        if not self.options.normalize:
+        if not self.is_normalized or self.spec.meaning.target_scaling == "network":
             return stored.astype(self.dtype, order="C")
         mean, std = self.scales
         return map_blocks(lambda block: (block - mean) / std, stored, self.dtype)

@@ -24,10 +24,10 @@ from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
+from mpidl.modeling.conventions import note_probabilities
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.model_source import name_model
 from mpidl.modeling.module_search import InterfaceSearch
-from mpidl.modeling.preprocessing_notes import doubt_logits
 from mpidl.modeling.python_state import describe_module_call, python_state_of
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
@@ -198,7 +198,8 @@ def _rebuild(
             buffers["state"] = filled.parameters.state.copy()
         state = python_state_of(filled)
         warning = rebuilt.verify(partial(_forward, filled, task), training=False)
-    warnings = [warning, doubt_logits(task.spec.task, filled)]
+    task.spec = note_probabilities(task.spec, filled)
+    warnings = [warning]
     return _Saved(config, _describe_checkpoint(filled, task), buffers, state, warnings)
 
 

@@ -67,13 +67,14 @@ from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.modeling.size_notes import note_size_limits
 from mpidl.modeling.units import warn_of_amplified_rounding, warn_of_unresolved_labels
 from mpidl.models.summary import say_remarks
-from mpidl.nn import FlatParameters, Model
+from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
 from mpidl.task.rounding import keep_saved_rounding
 from mpidl.task.spec import CUSTOM
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble_step import StepPieces, build_custom_step, build_standard_step
+from mpidl.train.conventions import seed_module_generators, settle_conventions
 from mpidl.train.evaluator import Evaluator, prepare_model
 from mpidl.train.feed.batches import Feed
 from mpidl.train.feed.data_sets import DataSets, choose_verification
@@ -118,6 +119,7 @@ class Parts:
         ema: The moving average of the weights; None without `optim.ema`.
         unsplit_reason: Why one micro-batch is chosen for a new run that does not set
             `train.micro_batches`; otherwise empty.
+        custom_loss: The user's loss, without the task's adaptations.
     """
 
     plan: RunPlan
@@ -132,6 +134,7 @@ class Parts:
     private: PrivateSteps | None
     ema: WeightAverage | None = None
     unsplit_reason: str = ""
+    custom_loss: Loss | None = None
 
     @property
     def model(self) -> Model:
@@ -255,6 +258,7 @@ def assemble_on(
     # steps, and the strategy which parameters the optimizer of this rank holds.
     if has_step:
         task, model = _build_custom_model(config, data, ops)
+        task = settle_conventions(config, task, model, data, saved.conventions)
     else:
         task, model = _build_standard_model(config, data, division, ops, saved)
     run = _connect_model(config, model, division, context)
@@ -270,6 +274,7 @@ def assemble_on(
     if config.privacy.is_on:
         private = _prepare_privacy(config, data.train, teacher, context)
     plan, feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
+    seed_module_generators(task, model, data_ranks.size * feed.local_micro_batches)
     run = _complete_run_info(run, plan, feed, context, division)
     select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)
@@ -284,9 +289,10 @@ def assemble_on(
     optimizer = build_run_optimizer(config, model, strategy, context)
     pieces = StepPieces(data, task, feed, strategy, optimizer, options, observers)
     if has_step:
-        step, evaluator, rate = build_custom_step(config, pieces)
+        assembled = build_custom_step(config, pieces)
     else:
-        step, evaluator, rate = build_standard_step(config, pieces, teacher, division)
+        assembled = build_standard_step(config, pieces, teacher, division)
+    step, evaluator, rate, custom_loss = assembled
     _track_python_state(step, evaluator, private is not None, config.checkpoint.ignore)
     with context.fail_together("building the optimizer"):
         ema = build_ema(config, step, evaluator)
@@ -303,6 +309,7 @@ def assemble_on(
         private=private,
         ema=ema,
         unsplit_reason=reason,
+        custom_loss=custom_loss,
     )
 
 
@@ -424,6 +431,7 @@ def _build_standard_model(
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
+    task = settle_conventions(config, task, model, data, saved.conventions)
     if saved.statistics is not None:
         fields = reader.manifest.fields
         task = task._copy_with_input_spec(keep_saved_rounding(task.spec, saved.statistics, fields))

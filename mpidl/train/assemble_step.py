@@ -12,26 +12,25 @@ from mpidl.data import Reader
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
 from mpidl.modeling.build import (
+    adapt_loss,
     build_chosen_loss,
     follow_series_order,
     try_loss,
 )
 from mpidl.modeling.custom_loss import (
     choose_trial_rows,
-    describe_split,
     has_own_loss,
     loss_of_model,
     read_trial_samples,
     record_loss_trial,
 )
 from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.module_search import PACKING_TASKS, warn_of_ignored_outputs
-from mpidl.modeling.prediction import doubt_pairing
-from mpidl.modeling.preprocessing_notes import doubt_logits, warn_of_bounds
+from mpidl.modeling.module_search import PACKING_TASKS, skip_ignored_outputs
 from mpidl.nn import Forward, Loss
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy
 from mpidl.task import Task
+from mpidl.train.coupled_loss import needs_gather
 from mpidl.train.evaluator import Evaluator, open_evaluator
 from mpidl.train.feed.batches import Feed
 from mpidl.train.feed.data_sets import DataSets
@@ -41,7 +40,6 @@ from mpidl.train.optimization.build import (
     build_rates,
 )
 from mpidl.train.step.engine import StepOptions, StepParts, TrainingStep
-from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.loss import TorchLoss
@@ -79,6 +77,7 @@ class AssembledStep(NamedTuple):
     step: TrainingStep
     evaluator: Evaluator | None
     rate: Rates | ModuleOptimizers
+    custom_loss: Loss | None = None
 
 
 def build_standard_step(
@@ -93,7 +92,7 @@ def build_standard_step(
     model = inputs.model
     through = options.through or model
     chosen = _build_loss(config, inputs, through, data.train, context)
-    loss = task.loss_of_sample(chosen)
+    loss = adapt_loss(chosen, task)
     data_ranks = division.data_ranks if division else context
     offer = None
     if task.spec.needs_samples:
@@ -113,13 +112,18 @@ def build_standard_step(
 
         step = DividedStep(*components, division, options, pieces.observers)
     else:
-        if pieces.are_queued:
+        if needs_gather(config, chosen, pieces.strategy, options.micro_batches):
+            from mpidl.train.step.parts.gathered import GatheredPasses
+
+            logger.info("the loss may couple samples, so it gets the outputs of the whole batch")
+            parts = replace(parts, passes=GatheredPasses)
+        elif pieces.are_queued:
             from mpidl.train.step.device_step import QueuedModelExecutor
 
             parts = replace(parts, executor=QueuedModelExecutor)
         step = TrainingStep(*components, context, options, pieces.observers, _parts=parts)
     step.shared.python.add_loss(chosen)
-    return AssembledStep(step, evaluator, rate)
+    return AssembledStep(step, evaluator, rate, chosen if chosen.is_own else None)
 
 
 def build_custom_step(config: Config, pieces: StepPieces) -> AssembledStep:
@@ -144,7 +148,9 @@ def build_custom_step(config: Config, pieces: StepPieces) -> AssembledStep:
     no_loss: Any = None
     components = (inputs.model, no_loss, pieces.strategy, pieces.optimizer)
     step = TrainingStep(*components, context, pieces.options, pieces.observers, _parts=parts)
-    step.probe = SplitProbe(step_layer(inputs.model), source, config.train, position).run
+    if not config.train.loss_per_micro_batch:
+        count = step.micro_batches * (1 if pieces.strategy.averages_locally else context.size)
+        step.probe = SplitProbe(step_layer(inputs.model), source, config.train, position, count).run
     return AssembledStep(step, evaluator, rate)
 
 
@@ -171,10 +177,6 @@ def _build_loss(
     with context.fail_together("trying the loss"):
         loss = loss_of_model(model) or build_chosen_loss(config.loss, task, model.ops)
         follow_series_order(loss, task)
-        if context.is_root and (is_code(config.model.name) or loss.is_own):
-            warn_of_bounds(task, model, loss)
-            if warning := doubt_logits(task.spec.task, model, config.loss.name):
-                logger.warning(warning)
         is_combined = config.task.distill.run or config.parallel.sequence > 1
         loss.has_weights &= not (is_combined or config.privacy.is_on)
         # With differential privacy, nothing may depend on the samples without noise.
@@ -187,18 +189,20 @@ def _build_loss(
         torch_loss = cast("TorchLoss", loss) if has_own_loss(config.loss) else None
         if torch_loss and task.spec.task in PACKING_TASKS:
             torch_loss.prefers_stored_form = True
+        if torch_loss:
+            torch_loss.finds_sums = not config.train.loss_per_micro_batch
         try_loss(loss, task, shape, reader.fields, samples, example)
     if torch_loss:
+        # Other processors may round otherwise, but all ranks must take the same collectives.
+        findings = loss.depends_on_split, loss.may_depend_on_split, torch_loss.is_sum
+        agreed = context.bcast_object(findings, tuple[bool, bool, bool])
+        loss.depends_on_split, loss.may_depend_on_split, torch_loss.is_sum = agreed
         task.spec = inputs.spec = record_loss_trial(task.spec, torch_loss)
-    if context.is_root:
-        warn_of_ignored_outputs(model, loss)
-        if warning := doubt_pairing(task, config.task.prediction):
-            logger.warning(warning)
+        if task.spec.meaning.skips_idle_outputs:
+            skip_ignored_outputs(model, torch_loss.ignored_outputs)
     if loss.is_own and task.spec.target.weights:
         logger.info("data.spatial_weights applies to the metrics, but not to a custom loss")
-    if context.is_root and (
-        text := describe_split(loss, config.train.micro_batch_count, context.size)
-    ):
-        logger.warning(f"{config.loss.name}: {text}")
+    if torch_loss and torch_loss.form_warning and context.is_root:
+        logger.warning(f"{config.loss.name}: {torch_loss.form_warning}")
     loss.runtime = model.runtime
     return loss

@@ -30,6 +30,7 @@ from mpidl.modeling.matching import list_label_orders
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.task import InputSpec
+from mpidl.task.spec import Conventions
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
@@ -41,6 +42,7 @@ from mpidl.train.state.kept_choices import (
     follow_choices,
     follow_micro_batches,
     follow_weights,
+    read_conventions,
     read_kept_settings,
     read_label_orders,
     read_other_grids,
@@ -76,6 +78,7 @@ class Assembler:
         self._label_orders: list[tuple[int, ...]] = []  # of the run to resume
         self._statistics: InputSpec | None = None  # of the run to resume
         self._grids: StoredGrids | None = None  # of the run to resume
+        self._conventions: Conventions | None = None  # of the run to resume
         self._has_built = False
         if may_resume:
             self._saved_micro_batches, choices = read_kept_settings(config, context)
@@ -98,6 +101,7 @@ class Assembler:
             self._label_orders,
             self._grids,
             self._statistics,
+            self._conventions,
         )
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
@@ -110,6 +114,11 @@ class Assembler:
         """Drop the settings of the earlier run in the output directory."""
         self._saved_micro_batches = 0
         return self._revise(parts, self._count_of_new_run(parts), self._new_run)
+
+    def revise_conventions(self, parts: Parts, file: Path | None) -> bool:
+        """Adopt the conventions of the run to resume, on which the scales of its labels depend."""
+        self._conventions = read_conventions(self._original, self._context, file)
+        return self._conventions not in (None, parts.task.spec.meaning)
 
     def revise_for_resume(self, parts: Parts, file: Path | None) -> bool:
         """Adopt the settings of the checkpoint `file`, or of the newest checkpoint or snapshot."""

@@ -77,10 +77,10 @@ def prefers_one_pass(config: Config) -> bool:
         return False
     if not _may_be_unsplit(config):
         return False
-    return not config.model.weights or _is_stored_instance(config.model.weights)
+    return not config.model.weights or is_stored_instance(config.model.weights)
 
 
-def _is_stored_instance(weights: str) -> bool:
+def is_stored_instance(weights: str) -> bool:
     """Return whether a file has the metadata that only `store_instance` of `fit` writes."""
     if re.search(r"-[0-9a-f]{12}\.safetensors$", weights):  # spares decrypting any other file
         from mpidl.models.weights.safetensors import PYTHON_STATE, open_tensors

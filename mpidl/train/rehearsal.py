@@ -34,7 +34,13 @@ from mpidl.parallel.samples import RankInGroup
 from mpidl.sync import RunInfo, Strategy, SynchronousStrategy
 from mpidl.train.assemble import Parts, assemble_on, open_data
 from mpidl.train.micro_batches import plan_micro_batches
-from mpidl.train.state.kept_choices import follow_checkpoint, using_resumed_base
+from mpidl.train.new_run import check_new_run
+from mpidl.train.state.kept_choices import (
+    SavedChoices,
+    follow_checkpoint,
+    read_conventions,
+    using_resumed_base,
+)
 from mpidl.train.state.position import choose_best_metric
 from mpidl.train.state.restorer import Restorer
 
@@ -148,7 +154,10 @@ def _rehearse(config: Config, context: Context, *, on_gpus: bool) -> Iterator[Pa
     try:
         division = _plan_division(config, context)
         connect: Any = _PlannedStrategy
-        parts = assemble_on(config, data, division, NumpyOps(), (), connect, has_step=has_step)
+        saved = SavedChoices(conventions=read_conventions(config, context, None))
+        parts = assemble_on(
+            config, data, division, NumpyOps(), (), connect, has_step=has_step, saved=saved
+        )
         parts.model.parameters.storage.gathers_in_passes = False
         check_built_model(wanted, parts.model, parts.strategy.run.ranks, host_memory=not on_gpus)
         choose_best_metric(config.task.best, parts, context, is_open=bool(config.train.callbacks))
@@ -171,6 +180,7 @@ def _check_start(config: Config, parts: Parts, context: Context) -> None:
         files = FileStore(folder, context, CheckpointConfig(), parts.data.access, (), False)
         Restorer(config, context, parts, arrays, files).check(meta, datasets, str(path))
         return
+    check_new_run(parts)
     if config.model.weights and parts.model.parameters.count > MAX_WEIGHTS:
         logger.info("model.weights is too large to be loaded and checked on this node")
     elif config.model.weights:

@@ -17,6 +17,7 @@ from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.losses.custom import OwnLoss
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
+from mpidl.task.probabilities import ProbabilityLoss
 
 Criterion = Callable[[Any, Any], Any]  # (the module's outputs, targets with channels last) -> loss
 OPTIMIZERS = ("sgd", "adam", "adamw", "adagrad")
@@ -59,7 +60,12 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
         fresh.transposes_series = getattr(loss, "transposes_series", False)
         fresh.packed = getattr(loss, "packed", None)
         fresh.target_form = getattr(loss, "target_form", None)
+        fresh.output_scales = getattr(loss, "output_scales", None)
         return CustomCriterion(fresh, getattr(loss, "form_warning", ""))
+    if isinstance(loss, ProbabilityLoss):
+        of_logits = make_criterion(config, name, loss.of_logits)
+        invert = torch.log if loss.are_exclusive else torch.logit
+        return of_logits and (lambda outputs, targets: of_logits(invert(outputs), targets))
     if name == "cross_entropy":
         return partial(_cross_entropy, loss)
     if name == "relative_l2":

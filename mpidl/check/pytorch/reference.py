@@ -42,6 +42,7 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.optim import SEED_KEY, read_optimizers
 from mpidl.nn.torch.tensors import channels_second
+from mpidl.nn.torch.tracking.effects import keep_in_eval_mode
 from mpidl.optim import ParameterGroup
 from mpidl.patches.private import BatchNormBase
 from mpidl.step import StepContext, activate
@@ -83,6 +84,7 @@ class PlainTraining(ABC):
             if name in self._frozen:
                 parameter.requires_grad_(False)
         module.train()
+        keep_in_eval_mode(module, self._layer.eval_parts)
         return module
 
     def autocast(self) -> Any:

@@ -96,6 +96,8 @@ def _make_plan(units: UnitConverter) -> object | None:
     """Return the argument of the C function, or None if it cannot run the model."""
     if _extension is None or not _has_plain_passes(units):
         return None
+    if units.spec.meaning.returns_probabilities:  # the plan would apply a second activation
+        return None
     try:
         check_chain_task(units)
         steps = list_steps(units.model, folds=False)

@@ -72,10 +72,15 @@ def list_steps(model: nn.Model, *, folds: bool, gives_logits: bool = False) -> l
 def with_both_logits(steps: list[ChainStep], link: Link, dtype: np.dtype) -> list[ChainStep]:
     """Return the steps of a classifier with one output, which then give the logits (0, z)."""
     if link == "probability":
-        if not (isinstance(steps[-1], Nonlinearity) and steps[-1].name == "sigmoid"):
-            raise NotAChainError("its probability does not come from a final sigmoid")
-        steps = steps[:-1]
+        steps = without_sigmoid(steps)
     return [*steps, MatmulStep(np.array([[0, 1]], dtype), None)]
+
+
+def without_sigmoid(steps: list[ChainStep]) -> list[ChainStep]:
+    """Return the steps that give the logits of independent probabilities."""
+    if not (isinstance(steps[-1], Nonlinearity) and steps[-1].name == "sigmoid"):
+        raise NotAChainError("its probability does not come from a final sigmoid")
+    return steps[:-1]
 
 
 def _unnest(layers: Iterable[nn.Layer]) -> Iterator[nn.Layer]:

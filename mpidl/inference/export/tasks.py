@@ -69,6 +69,8 @@ def convert_predictions(graph: OperatorGraph, task: Task, outputs: Value) -> Pre
     graph.scope = "predictions"
     if (packed := task.spec.packed) and packed.index is not None:
         outputs = _select(graph, outputs, packed)
+    if task.spec.meaning.returns_probabilities and isinstance(task, ClassTask | Multilabel):
+        outputs = _to_logits(graph, outputs, are_exclusive=isinstance(task, ClassTask))
     predictions: Predictions = _converter(PREDICTORS, task)[0](graph, task, outputs)
     return {name: predictions[name] for name in _name_predictions(task)}
 
@@ -98,6 +100,19 @@ def _select(graph: OperatorGraph, rows: Value, packed: PackedOutputs) -> Value:
         x = graph.combine("Add", x, [1, 0], np.float32)
         x = graph.node("Log", [graph.combine("Max", x, LEAST_PROBABILITY, np.float32)])
     return Value(x, twice.shape)
+
+
+def _to_logits(graph: OperatorGraph, probabilities: Value, *, are_exclusive: bool) -> Value:
+    """Repeat `mpidl.task.probabilities.to_logits`."""
+
+    def log(name: str) -> str:
+        return graph.node("Log", [graph.combine("Max", name, LEAST_PROBABILITY, np.float32)])
+
+    x = graph.cast(probabilities.name, np.float32)
+    if are_exclusive:
+        return Value(log(x), probabilities.shape)
+    rest = graph.combine("Add", graph.combine("Mul", x, -1, np.float32), 1, np.float32)
+    return Value(graph.node("Sub", [log(x), log(rest)]), probabilities.shape)
 
 
 def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:

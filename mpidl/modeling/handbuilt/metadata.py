@@ -17,12 +17,12 @@ from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.config.inputs import run_directory
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.log import logger
+from mpidl.modeling.conventions import note_probabilities
 from mpidl.modeling.handbuilt import fields
 from mpidl.modeling.handbuilt.disclosure import disclose_custom_layers
 from mpidl.modeling.handbuilt.layers import describe_network, find_layer_difference
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.model_source import name_model
-from mpidl.modeling.preprocessing_notes import doubt_logits
 from mpidl.nn import LOSSES, Layer, Loss, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec
 from mpidl.task.rounding import differs_only_by_rounding
@@ -64,7 +64,6 @@ class ModelDescriber:
         self.model = model
         self.loss = loss
         self.normalization = normalization
-        self._has_checked_logits = False
         # Each source is read once, because its file may be edited while the job runs.
         self._sources: dict[tuple[type[Layer], Path], tuple[str, str] | None] = {}
 
@@ -94,9 +93,6 @@ class ModelDescriber:
         if network.problem or network.is_named:
             return replace(meta, network=network)
         spec = self._describe_fields()
-        if not self._has_checked_logits and (warning := doubt_logits(spec.task, self.model)):
-            logger.warning(warning)
-        self._has_checked_logits = True
         config = dict(meta.config)
         if self.model.parameters.dtype == np.float64:
             config["train"] = config["train"] | {"precision": "float64"}
@@ -105,7 +101,7 @@ class ModelDescriber:
         if self.normalization is not None and (task := self.normalization._units.task).spec is spec:
             config["task"] = {"name": spec.task, **msgspec.to_builtins(task.options)}
         network = self._with_sources(network, run_directory(path) / "code")
-        inputs = msgspec.to_builtins(spec)
+        inputs = msgspec.to_builtins(note_probabilities(spec, self.model))
         return replace(meta, config=config, inputs=inputs, network=network)
 
     def _with_sources(self, network: StoredNetwork, folder: Path) -> StoredNetwork:

@@ -93,7 +93,7 @@ def _describe_channels(task: Task, field: FieldSpec) -> _Channels:
 def _list_channels(task: Task, manifest: Manifest) -> list[_Channels]:
     """Return the channels of all inputs and targets that are real numbers."""
     fields = [field for field in task.spec.features if not field.is_integer]
-    if isinstance(task, Regression) and task.options.normalize:
+    if isinstance(task, Regression) and task.is_normalized:
         fields += task.spec.target.fields
     listed = [_describe_channels(task, f) for f in fields if not manifest.fields[f.name].classes]
     by_field = {channels.field.name: channels for channels in listed}

@@ -246,7 +246,7 @@ def fit_skip(
         bias = path.bias + model.bias - model.center @ model.weights
         path = path._replace(weights=model.weights, bias=bias)
     spread = np.ones(1)
-    if isinstance(task, Rollout) or (isinstance(task, Regression) and task.options.normalize):
+    if isinstance(task, Rollout) or (isinstance(task, Regression) and task.is_normalized):
         spread = measure_spread(y.reshape(-1, len(task.scales[1])))
         path = _rescale(task, path, np.resize(spread, y.shape[1]))
     dtypes = {"latest": "<i8", "origin": "<i8", "weights": "<f8"}

@@ -14,7 +14,15 @@ import numpy as np
 from msgspec import Meta
 
 import mpidl
-from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, errno_of, os_remedy, strerror
+from mpidl.errors import (
+    UNDECODABLE,
+    CheckpointError,
+    ConfigError,
+    MpidlError,
+    errno_of,
+    os_remedy,
+    strerror,
+)
 from mpidl.extras import load_extra
 from mpidl.files import check_folder, write_atomically
 from mpidl.files.decoding import decode_json, decode_tree
@@ -49,6 +57,7 @@ from mpidl.usercode.python_state import PythonState
 SUFFIX = ".safetensors"
 MAX_PROBLEMS = 3  # listed in one error
 PYTHON_STATE = "python_state"  # key of the metadata
+EVAL_PARTS = "eval_parts"  # key of the metadata
 
 
 def save_weights(
@@ -282,10 +291,21 @@ def load_weights(
     return load_tensors(model, tensors, path, new_outputs=new_outputs)
 
 
-def save_module_tensors(tensors: Tensors, python_state: bytes, path: Path) -> None:
+def save_module_tensors(
+    tensors: Tensors, python_state: bytes, path: Path, eval_parts: Sequence[str] = ()
+) -> None:
     """Save a module's `state_dict` and its non-tensor state, for `load_weights` to restore."""
     about = {"format": "pt", PYTHON_STATE: base64.b64encode(python_state).decode()}
+    if eval_parts:
+        about[EVAL_PARTS] = " ".join(eval_parts)
     save_tensors(tensors, path, about)
+
+
+def read_eval_parts(path: Path) -> tuple[str, ...]:
+    """Return the submodules that were in eval mode when `save_module_tensors` wrote a file."""
+    with suppress(MpidlError), open_tensors(path) as file:  # loading it reports an error
+        return tuple((file.metadata() or {}).get(EVAL_PARTS, "").split())
+    return ()
 
 
 def load_module_tensors(

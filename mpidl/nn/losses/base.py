@@ -127,6 +127,7 @@ class Loss(ABC):
             weighted micro-batches sets this to False, and then gets unweighted means.
         depends_on_split: Whether the test before the run found that the loss depends on how the
             batch is split into micro-batches.
+        may_depend_on_split: Whether that test could not rule it out.
 
     Raises:
         ConfigError: An option is unknown or invalid.
@@ -141,6 +142,7 @@ class Loss(ABC):
     recordable = False
     has_weights = False
     depends_on_split = False
+    may_depend_on_split = False
     runtime: Runtime | None = None
 
     def __init_subclass__(cls, **options: object) -> None:

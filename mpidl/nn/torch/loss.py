@@ -27,6 +27,7 @@ from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import graph_nodes
+from mpidl.nn.torch.coupling import CouplingWatcher, Trait
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.packing import unpack_outputs
 from mpidl.nn.torch.snapshot.walk import display_name
@@ -45,13 +46,21 @@ from mpidl.nn.torch.target_forms import (
     find_target_form,
     list_forms,
 )
-from mpidl.nn.torch.tensors import contiguous_copy, to_array, to_tensor, transpose_series
+from mpidl.nn.torch.tensors import (
+    channels_second,
+    contiguous_copy,
+    to_array,
+    to_channels_last,
+    to_tensor,
+    transpose_series,
+)
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
 from mpidl.usercode.python_state import Export, PythonState
 
 STREAM = -1  # the last part of the key of random numbers; layers have their number there
+STRICT_TOLERANCE = 2e-5  # relative; some more than the rounding of sums in float32
 FORMS = "return the mean over the samples, losses.mean(), or a pair (sum, count)"
 
 
@@ -84,6 +93,10 @@ class TorchLoss(Loss, PythonState):
             floats have the shape of the outputs unless the loss then broadcasts them.
         target_form: See `InputSpec`.
         has_column_targets: Whether the stored targets (n,) were given as (n, 1).
+        output_scales: The mean and std of each channel, if the function gets the predictions in
+            the data's units.
+        is_sum: Whether the function returns a sum over the samples, but not by `reduction="sum"`.
+        finds_sums: Whether the trial may set `is_sum`.
         form_note: States the shapes, if the trial has set `target_form`.
         form_warning: Not empty if the loss broadcasts its targets in every form.
     """
@@ -96,6 +109,9 @@ class TorchLoss(Loss, PythonState):
     prefers_stored_form = False
     target_form: TargetForm | None = None
     has_column_targets = False
+    output_scales: tuple[np.ndarray, np.ndarray] | None = None
+    is_sum = False
+    finds_sums = True
     form_note = ""
     form_warning = ""
 
@@ -142,8 +158,9 @@ class TorchLoss(Loss, PythonState):
             self._attributes.unstable = frozenset(unstable_paths(self.function, function))
         self.is_reproducible = not self._attributes.unstable
         trial._is_trial, trial.has_weights = True, self.has_weights
+        trial.finds_sums = self.finds_sums
         trial.transposes_series = self.transposes_series
-        trial.packed = self.packed
+        trial.packed, trial.output_scales = self.packed, self.output_scales
         trial.prefers_stored_form = self.prefers_stored_form
         trial.has_column_targets = self.has_column_targets
         try:
@@ -154,7 +171,8 @@ class TorchLoss(Loss, PythonState):
             self._is_contiguous = trial._is_contiguous = True
             call(trial)
         self._intercepts, self._unit = trial._intercepts, trial._unit
-        self.depends_on_split = trial.depends_on_split
+        self.depends_on_split, self.is_sum = trial.depends_on_split, trial.is_sum
+        self.may_depend_on_split = trial.may_depend_on_split
         self.ignored_outputs = trial.ignored_outputs
         self.target_form = trial.target_form
         self.form_note, self.form_warning = trial.form_note, trial.form_warning
@@ -268,6 +286,8 @@ class TorchLoss(Loss, PythonState):
     def call_function(self, outputs: torch.Tensor, targets: torch.Tensor) -> object:
         """Call the user's function, with series in the order of the module."""
         dtype = outputs.dtype
+        if self.output_scales is not None:
+            outputs = self._to_data_units(outputs, *self.output_scales)
         outputs, targets = self._orient(outputs, targets)
         if self.target_form:
             targets = apply_form(self.target_form, targets, dtype)
@@ -277,6 +297,18 @@ class TorchLoss(Loss, PythonState):
         if self._is_contiguous:
             outputs, targets = contiguous_copy(outputs), contiguous_copy(targets)
         return self.function(outputs, targets)
+
+    def _to_data_units(self, outputs: Tensor, mean: np.ndarray, std: np.ndarray) -> Tensor:
+        """Undo the standardization of the predictions among the outputs."""
+        if self.packed:
+            places = self.packed.locate()
+            shifts, factors = np.zeros(outputs.shape[1]), np.ones(outputs.shape[1])
+            shifts[places], factors[places] = (np.resize(each, len(places)) for each in (mean, std))
+            mean, std = shifts, factors
+        ordered = to_channels_last(outputs)
+        rows = ordered.reshape(-1, len(mean)).to(torch.promote_types(outputs.dtype, torch.float32))
+        restored = rows * rows.new_tensor(std) + rows.new_tensor(mean)
+        return channels_second(restored.view(ordered.shape))
 
     def _orient(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         if self.transposes_series and self.packed:
@@ -294,6 +326,7 @@ class TorchLoss(Loss, PythonState):
             device: A device type on which the count may stay.
             intercepts: Whether to find the denominators of PyTorch's loss functions.
         """
+        is_sum = intercepts and self.is_sum
         intercepts = intercepts and self._intercepts and self.has_weights
         reductions = TorchReductions() if intercepts else None
         with reductions or nullcontext():
@@ -305,15 +338,15 @@ class TorchLoss(Loss, PythonState):
             return _Reduced(value, divide_or_zero(len(x), pair_count))
         value = self._check_value(result)
         count = reductions.denominator_of(result, device) if reductions else None
+        if is_sum or count is SUM:
+            return _Reduced(value, 1.0, SUM)
         if count is None:
             return _Reduced(value, len(x))
-        if count is SUM:
-            return _Reduced(value, 1.0, SUM)
         return _Reduced(value, count / self._unit, count / self._unit)
 
     def _examine_forms(self, x: Tensor, targets: Array, outputs: Shape) -> None:
         """Choose `target_form` if the targets have several plausible ones, and examine the loss."""
-        self.target_form = None
+        self.target_form, self.is_sum = None, False
         stored = to_tensor(targets, self._device)
         prediction, oriented = self._orient(x, stored)
         shape, packed = tuple(prediction.shape), self.packed
@@ -405,7 +438,7 @@ class TorchLoss(Loss, PythonState):
         Returns:
             Whether the loss broadcasts outputs against targets.
         """
-        self._nodes = []
+        self._nodes, self.is_sum = [], False
         with self._user_code(x, targets):
             with BroadcastWatcher(x, targets) as watcher:
                 value, _, count = self._reduce(x, targets)
@@ -414,8 +447,30 @@ class TorchLoss(Loss, PythonState):
             self.ignored_outputs = [n for n, node in enumerate(self._nodes) if node not in used]
         self._unit = count / len(x) if count and count is not SUM else 1.0
         self.depends_on_split = self.differs_in_parts(x, targets)
+        if self.depends_on_split and count is None and self.has_weights and self.finds_sums:
+            self.is_sum = True
+            self.is_sum = not self.differs_in_parts(x, targets, STRICT_TOLERANCE)
+            self.depends_on_split = not self.is_sum
+        self.may_depend_on_split = self.depends_on_split or self._may_couple(x, targets)
         self._intercepts = count is not None or self.depends_on_split
         return bool(watcher.broadcasts)
+
+    def _may_couple(self, x: Tensor, targets: Tensor) -> bool:
+        """Return whether other batches than this one may show that the loss couples samples."""
+        values = []
+        for seed in (0, 1):
+            self._attributes.restore((), self._stored)
+            with self._user_code(x, targets, seed), CouplingWatcher(x, targets) as watcher:
+                value, _, count = self._reduce(x, targets)
+            values.append(float(value.detach()))
+        if not math.isclose(*values, rel_tol=STRICT_TOLERANCE):  # random or NaN: not comparable
+            return True
+        suspicious = Trait.COUPLED | Trait.SELECTED if count is None else Trait(0)
+        if self.is_sum:
+            suspicious = Trait.COUPLED
+        if watcher.traits_of(value) & suspicious:
+            return True
+        return self.differs_in_parts(x, targets, STRICT_TOLERANCE)
 
     def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float = 1e-3) -> bool:
         """Return whether splitting this batch into micro-batches changes the loss or its gradient.

@@ -19,12 +19,11 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.errors import FrozenWeightsError, MpidlError, ShapeError
-from mpidl.messages import list_names
 from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.module_interface import TrialRequest
 from mpidl.nn.parameters import FlatParameters
-from mpidl.nn.specs import ParameterSpec
+from mpidl.nn.specs import Bound, ParameterSpec
 from mpidl.nn.torch.batch_norm import (
     NormComparison,
     NormReduction,
@@ -47,9 +46,16 @@ from mpidl.nn.torch.tensors import FLOAT, Arguments, from_numpy, to_array, to_te
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, Change, decode_state, export_state
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
+from mpidl.nn.torch.tracking.effects import find_eval_parts, keep_in_eval_mode
 from mpidl.nn.torch.tracking.factory import WIDE, flat_tensors, move_module
+from mpidl.nn.torch.tracking.own_generators import (
+    DisposablePasses,
+    list_generators,
+    seeding_generators,
+)
 from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import ModuleTrial
+from mpidl.usercode.generators import Generators
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import Export, PythonState
 
@@ -97,6 +103,8 @@ class TorchModule(Layer, PythonState):
         unused: Parameters that do not affect the outputs.
         input_dtype: The dtype in which the module takes a batch.
         is_constructed_once: Whether the module is large, so that test passes reuse its instance.
+        eval_parts: See `Conventions`, also for `seeded_generators`.
+        initial_eval_parts: The submodules that the constructor has put into eval mode.
     """
 
     kind = "torch"
@@ -104,6 +112,8 @@ class TorchModule(Layer, PythonState):
     reports_gradients = True
     blueprint_type = ModuleBlueprint
     phases = 0  # the number of optimizers of `configure_optimizers`, once it is known
+    eval_parts: tuple[str, ...] = ()
+    seeded_generators: tuple[str, ...] = ()
     _seen_modes: frozenset[bool] = frozenset()
 
     def __init__(
@@ -119,6 +129,7 @@ class TorchModule(Layer, PythonState):
         follow_threads()
         self.title = title
         self._blueprint = self.blueprint_type(make, title, arguments or Arguments())
+        self.initial_eval_parts = find_eval_parts(self.module)  # before any test pass
         self._initial: dict[str, Any] = {}  # drawn, but not asked for yet
         self._initial_seed = 0
         self._reduction = NormReduction()
@@ -209,10 +220,9 @@ class TorchModule(Layer, PythonState):
             self.field_dtypes = {name: dtype for name, dtype in dtypes.items() if dtype != FLOAT}
             self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
             self.evaluation_error = trial.evaluation_error
-            self._bound = trial.bound
+            self.output_bounds = np.array([Bound.NONE]) if trial.bounds is None else trial.bounds
             self.needs_scalars = trial.needs_scalars
             self.example_outputs = trial.example
-            self.output_sources = trial.sources
             self.counts_passes = self._blueprint.ignores_samples
             self.is_reproducible = not self._blueprint.unstable
             self.has_batch_statistics |= trial.has_batch_statistics
@@ -371,6 +381,7 @@ class TorchModule(Layer, PythonState):
         self._is_dirty = False  # the module's buffers may be newer than the flat state
         self._is_registered = False
         self._mode: bool | None = None
+        self._generators: Generators | None = None
 
     def _drop_stored_values(self, module: Any, names: Collection[str]) -> None:
         """Replace the parameters that will be views of the flat buffers, instead of moving them."""
@@ -472,7 +483,35 @@ class TorchModule(Layer, PythonState):
         with self._device.working():
             self._state.reclaim()
             attributes.restore([*unseeded, *saved.changes], self._stored_ids())
-        self._is_dirty = False
+        self._is_dirty, self._generators = False, None
+
+    def save_state(self) -> Callable[[], None]:
+        """Save the module's buffers and attributes, and return a function that restores them."""
+        with self._device.working():
+            self._refresh_buffers()
+            changes = self._attributes.changes(self._stored_ids())
+        statistics = self.parameters.statistics
+        saved = statistics.copy()
+        changes = [change for change in changes if self._attributes.is_restorable(change)]
+
+        def restore() -> None:
+            self.discard_passes()
+            with self._device.working():
+                self._state.reclaim()
+                self._attributes.restore(changes, self._stored_ids())
+            statistics[...] = saved
+
+        return restore
+
+    def discard_passes(self) -> None:
+        """Drop the pending forward passes without running their backward passes."""
+        self._pending.clear()
+        with self._device.working():
+            self._commit()
+
+    def disposable_passes(self) -> DisposablePasses:
+        """Return a context with another instance, for passes on made-up samples."""
+        return self._blueprint.disposable_passes(self._trial)
 
     def is_averaged(self, name: str) -> bool:
         buffer = self._state.buffers[name]
@@ -483,12 +522,6 @@ class TorchModule(Layer, PythonState):
         if self._sharding_obstacle is not None and not self.parameters.on_demand:
             reason = self._sharding_obstacle or "the model has parameters outside it"
             yield f"ZeRO stage 3 gathers the whole module on each rank, because {reason}"
-        generators = self._trial.effects.generators
-        if ranks > 1 and generators and not self.counts_passes:  # else one process draws the same
-            yield (
-                f"every rank draws the same numbers from {list_names(generators)}; the "
-                "global generators of torch, NumPy and random differ in each micro-batch"
-            )
         if self._dtype == torch.float64 and self.runtime.precision in PRECISIONS:
             yield "train.precision has no effect on float64 tensors"
 
@@ -565,6 +598,7 @@ class TorchModule(Layer, PythonState):
         try:
             with (
                 self._user_code(this, this.seeding, part),
+                self._seed_generators(this) if self.seeded_generators else _NOTHING,
                 torch.set_grad_enabled(train or self._trial.needs_autograd),
                 self._device.autocast(self.runtime.precision, is_sharded=is_sharded),
                 self._binding.compiling() if train else _NOTHING,
@@ -579,6 +613,12 @@ class TorchModule(Layer, PythonState):
             self._end_norms("forward")
             self._pending.add(this)
         self._commit()
+
+    def _seed_generators(self, this: ModulePass) -> AbstractContextManager[None]:
+        if self._generators is None:
+            owned = list_generators(self.module).items()
+            self._generators = {n: each for n, each in owned if n in self.seeded_generators}
+        return seeding_generators(self._generators, this.seeding.seed or 0)
 
     def backward(
         self, this: ModulePass, roots: Sequence[Any], slopes: Sequence[Any], ready: Ready | None
@@ -633,6 +673,7 @@ class TorchModule(Layer, PythonState):
             self.set_by_mode |= set(self.export_state().values.items() - before.items())
         else:
             self.module.train(train)
+        keep_in_eval_mode(self.module, self.eval_parts)
         self._mode, self._seen_modes = train, self._seen_modes | {train}
 
     def _release_batch_norm(self, module: Any) -> None:

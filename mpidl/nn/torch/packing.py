@@ -14,15 +14,29 @@ from torch.autograd.graph import Node
 from mpidl.nn.module_interface import OutputStructure, refuse_outputs
 
 
+class _DropZeroGradient(torch.autograd.Function):  # type: ignore[misc]
+    """The identity, which passes on no gradient instead of zeros, so optimizers skip its source."""
+
+    @staticmethod
+    def forward(ctx: object, output: Tensor) -> Tensor:
+        return output.view_as(output)
+
+    @staticmethod
+    def backward(ctx: object, gradient: Tensor) -> Tensor | None:
+        return gradient if gradient.any() else None
+
+
 class OutputPacker:
     """Concatenates the flattened outputs of a module.
 
     Attributes:
         structure: What each pass must return. If it is None, the first pass sets it.
+        idle: The positions of the outputs that the loss has ignored in its trial.
     """
 
     def __init__(self, structure: OutputStructure | None = None) -> None:
         self.structure = structure
+        self.idle: frozenset[int] = frozenset()
 
     def pack(self, outputs: Any, inputs: Tensor) -> Tensor:
         """Return (n, elements), given the module's result and one of its inputs.
@@ -40,6 +54,8 @@ class OutputPacker:
             tensors = [outputs[name] for name in structure.names]
         else:
             tensors = [outputs[index] for index in range(len(structure.names))]
+        for index in self.idle if torch.is_grad_enabled() else ():
+            tensors[index] = _DropZeroGradient.apply(tensors[index])
         return torch.cat([tensor.unsqueeze(-1).flatten(1) for tensor in tensors], 1)
 
     def _check(self, actual: OutputStructure) -> None:

@@ -22,23 +22,24 @@ from mpidl.data.custom.hashes import (
     spread_indices,
 )
 from mpidl.data.custom.reader import CustomReader
+from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.modeling.datasets import check_length
 
 _REMEDY = (
-    "Sort lists of files and sets of names, keep no state between reads, and draw random numbers "
+    "sort lists of files and sets of names, keep no state between reads, and draw random numbers "
     "from a global generator or from an attribute of the dataset, which mpidl seeds"
 )
 
 
 def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:
-    """Warn if samples differ between reads, workers or ranks, else set `sample_hashes`. Collective.
+    """Compare samples between reads, workers and ranks, and set `sample_hashes`. Collective.
 
     Args:
         seed: The seed with which the run reads the dataset.
 
     Raises:
-        DataError: The lengths differ between ranks, or a sample cannot be read.
+        DataError: The lengths or samples differ between ranks, or a sample cannot be read.
     """
     check_length(reader.dataset, context)
     indices = spread_indices(len(reader))
@@ -53,15 +54,15 @@ def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:
     fault = context.size if count_differences(first[::-2], second) else fault
     fault = int(objects.largest(context.comm, fault)) if context.is_connected else fault
     if fault == context.size:
-        problem = "gives other values when a sample is read again or by a worker"
+        logger.routed_warning(
+            f"{reader.place} gives other values when a sample is read again or by a worker, so "
+            f"results depend on workers, ranks and resuming\n  what to do: {_REMEDY}"
+        )
     elif fault:
-        problem = f"has other samples on rank {fault} than on rank 0"
+        what = f"{reader.place} has other samples on rank {fault} than on rank 0"
+        raise DataError(what, setting=reader.dataset.setting, remedy=_REMEDY, agreed=True)
     else:
         reader.sample_hashes = hashes
-        return
-    logger.routed_warning(
-        f"{reader.place} {problem}, so results depend on workers, ranks and resuming. " + _REMEDY
-    )
 
 
 def hash_contents(dataset: CustomDataset, seed: int, context: Context) -> Contents:

@@ -81,6 +81,7 @@ class Teacher:
         if self.model.takes_ids != model.takes_ids:
             raise _refused("one model takes integer inputs, the other floats", where)
         self._load(saved)
+        self._task = teacher_task
         self._whole = teacher_task.with_skip(self.model)
         self._promised, self._origins = saved.meta.privacy, saved.meta.origins
         layout = spec.layout
@@ -173,6 +174,8 @@ class Teacher:
         else:  # with mixed precision, a skip path changes the dtype of inputs and outputs
             y = self._whole.forward(x.astype(outer_dtype(self._whole), copy=False))[0]
             y = y.astype(self._output_dtype, copy=False)
+        if self._task.spec.meaning.returns_probabilities:
+            y = self._task._select_prediction(y).astype(y.dtype, copy=False)
         if self._outputs is None:
             return y
         values = y.reshape(len(y), *self._target_shape)

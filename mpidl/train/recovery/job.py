@@ -228,6 +228,7 @@ class TrainingJob(Generic[T]):
         trainer.observers.append(Recovered(trainer, Recovery(str(loss), now - waited)))
         begun = any(context.allgather_object(self._begun, bool))
         if self._rescued:
+            trainer._follow_conventions()
 
             def restore() -> tuple[Position, RunState]:
                 return trainer.saver.restore_snapshots(self._rescued)

@@ -35,7 +35,7 @@ from mpidl.models.defaults import as_option
 from mpidl.options import Positive
 from mpidl.task import InputSpec
 from mpidl.task.rounding import keep_saved_rounding
-from mpidl.task.spec import Shape
+from mpidl.task.spec import Conventions, Shape
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.usercode.code import is_code
@@ -50,6 +50,7 @@ KEPT = (
     *("data.exact_levels", "data.share_scales", "data.ignore_rare_gaps", "data.use_groups"),
     *("data.legacy_inputs", "data.legacy_seeds", "data.standardize_one_hot"),
     *("sync.recipe", "sync.by_node", "sync.average_every"),
+    "train.loss_per_micro_batch",
 )
 Choices = dict[str, bool | int | str]  # values of `KEPT`
 
@@ -59,6 +60,10 @@ class _StoredSync(msgspec.Struct):
     recipe: bool | None = None
     by_node: bool | None = None
     average_every: Positive | None = None
+
+
+class _StoredTrain(msgspec.Struct):
+    loss_per_micro_batch: bool | None = None
 
 
 def follow_checkpoint(
@@ -162,6 +167,7 @@ def _list_choices(tree: Any, config: Config) -> Choices:
     stored: dict[str, Any] = {"data": decode_tree(tree["data"], DataConfig)}
     sync = decode_tree(tree.get("sync", {}), _StoredSync)
     stored["sync"] = sync if sync.strategy == config.sync.strategy else _StoredSync()
+    stored["train"] = decode_tree(tree.get("train", {}), _StoredTrain)
     values = {}
     for name in KEPT:
         section, _, key = name.partition(".")
@@ -271,6 +277,16 @@ def read_label_orders(config: Config, context: Context, file: Path | None) -> li
     return context.on_root(read, "looking for checkpoints", list[Shape])
 
 
+def read_conventions(config: Config, context: Context, file: Path | None) -> Conventions | None:
+    """Return the conventions of the run to resume, if there is one. Collective."""
+
+    def read() -> Conventions | None:
+        resumed = _read_resumed_spec(config, file)
+        return None if resumed is None else resumed.meaning
+
+    return context.on_root(read, "looking for checkpoints", Conventions | None)
+
+
 def read_other_grids(
     config: Config, spec: InputSpec, context: Context, file: Path | None
 ) -> StoredGrids | None:
@@ -302,6 +318,7 @@ class SavedChoices:
         label_orders: The result of `read_label_orders`.
         grids: If given, the training data are aligned with them.
         statistics: If given, the fields that differ from these only by rounding take their values.
+        conventions: If given, the module and the loss are not probed.
     """
 
     micro_batches: int = 0
@@ -309,6 +326,7 @@ class SavedChoices:
     label_orders: Sequence[Shape] = ()
     grids: StoredGrids | None = None
     statistics: InputSpec | None = None
+    conventions: Conventions | None = None
 
 
 NEW_RUN = SavedChoices()

@@ -82,7 +82,7 @@ class TrainingStep:
         terms: The (sum, count) of each named metric of the last step. Only a module's
             `training_step` produces such metrics.
         stateful: Additional components to save in checkpoints, by name.
-        probe: Called before the first step to warn if the loss depends on the micro-batch split.
+        probe: Called before the first step to reject a loss that depends on the micro-batch split.
             Collective.
     """
 

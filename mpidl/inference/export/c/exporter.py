@@ -10,7 +10,13 @@ from mpidl.errors import ConfigError
 from mpidl.files import partial_path, prepare_partial, publish, sync, writing
 from mpidl.files.permissions import keep_permissions
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
-from mpidl.inference.chain.steps import MAX_PARAMETERS, NotAChainError, list_steps, with_both_logits
+from mpidl.inference.chain.steps import (
+    MAX_PARAMETERS,
+    NotAChainError,
+    list_steps,
+    with_both_logits,
+    without_sigmoid,
+)
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.c.names import choose_prefix
 from mpidl.inference.export.c.source import C_TYPES, MAX_STACK_BYTES, plan_stack, write_sources
@@ -105,6 +111,10 @@ def _describe(predictor: Predictor) -> DenseChain:
     steps = list_steps(model, folds=True, gives_logits=units.spec.task == "classification")
     if packed and packed.link:
         steps = with_both_logits(steps, packed.link, model.parameters.dtype)
+    elif units.spec.meaning.returns_probabilities and units.spec.task == "multilabel":
+        steps = without_sigmoid(steps)
+    elif units.spec.meaning.returns_probabilities and units.spec.task == "classification":
+        raise NotAChainError("it returns probabilities in place of logits")
     chain = describe_chain(units, steps)
     if (stack := plan_stack(chain)[1]) > MAX_STACK_BYTES:
         sizes = f"{stack / 1024:,.1f} KiB of stack (limit: {MAX_STACK_BYTES >> 10} KiB)"

@@ -187,15 +187,8 @@ class StepModule(TorchModule):
         def run(number: int, train: bool) -> Any:
             indices: Any = np.array_split(np.arange(max(samples, 2)) % samples, 2)[number]
             place = replace(context, samples=indices, split="train" if train else "validation")
-            with (
-                suppress(Exception),
-                PROCESSORS.autocast(self._blueprint.factory.options.precision),
-            ):
-                batch = take(indices)
-                with PROCESSORS.seeded(0, exact=True), torch.enable_grad(), step.activate(place):
-                    result = call_step(module.train(train), TRAINING, batch)
-                    terms = parse_result(result, indices, self.title).loss
-                return torch.tensor([term.total for term in terms])
+            with suppress(Exception):
+                return self._try_step(module, take(indices), place)
             return torch.zeros(0)
 
         with self._blueprint.disposable() as module, self._blueprint.factory.trying(module):
@@ -203,6 +196,31 @@ class StepModule(TorchModule):
             run(0, True)
             self._advancing = list(probe.classify(run, ()).advancing)
         return self._advancing
+
+    @contextmanager
+    def disposable_steps(
+        self, take: Callable[[Any], Any], samples: int, context: step.StepContext
+    ) -> Iterator[tuple[torch.nn.Module, Callable[[int], object]]]:
+        """Implement `disposable_passes` with the arguments of `find_advancing`."""
+
+        def run(size: int) -> object:
+            indices: Any = np.arange(size) % samples
+            return self._try_step(module, take(indices), replace(context, samples=indices))
+
+        with self._blueprint.disposable() as module, self._blueprint.factory.trying(module):
+            yield module, run
+
+    def _try_step(self, module: Any, batch: Any, context: step.StepContext) -> torch.Tensor:
+        """Return the terms of the loss that `training_step` of a disposable instance gives."""
+        with (
+            PROCESSORS.autocast(self._blueprint.factory.options.precision),
+            PROCESSORS.seeded(0, exact=True),
+            torch.enable_grad(),
+            step.activate(context),
+        ):
+            result = call_step(module.train(context.split == "train"), TRAINING, batch)
+            terms = parse_result(result, context.samples, self.title).loss
+        return torch.tensor([term.total for term in terms])
 
     def seeding(self, context: step.StepContext) -> Seeding:
         """Return a context manager that seeds the global generators for a micro-batch."""
@@ -304,12 +322,6 @@ class StepModule(TorchModule):
         ):
             return function(*move_batch(tensors, self._device))
 
-    def discard_passes(self) -> None:
-        """Drop the pending forward passes without running their backward passes."""
-        self._pending.clear()
-        with self._device.working():
-            self._commit()
-
     @contextmanager
     def _backward_code(self, this: Any) -> Iterator[None]:
         def reject(tensors: Any) -> Any:
@@ -338,24 +350,6 @@ class StepModule(TorchModule):
     def _end_norms(self, direction: str) -> None:
         if direction == "backward":  # the step itself announces the end of its forward pass
             super()._end_norms(direction)
-
-    def save_state(self) -> Callable[[], None]:
-        """Save the module's buffers and attributes, and return a function that restores them."""
-        with self._device.working():
-            self._refresh_buffers()
-            changes = self._attributes.changes(self._stored_ids())
-        statistics = self.parameters.statistics
-        saved = statistics.copy()
-        changes = [change for change in changes if self._attributes.is_restorable(change)]
-
-        def restore() -> None:
-            self.discard_passes()
-            with self._device.working():
-                self._state.reclaim()
-                self._attributes.restore(changes, self._stored_ids())
-            statistics[...] = saved
-
-        return restore
 
     def working(self) -> Any:
         """Return a context manager in which PyTorch uses the CUDA stream of the backend."""

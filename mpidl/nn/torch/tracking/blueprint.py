@@ -28,7 +28,6 @@ from mpidl.nn.torch.state import stored_shape
 from mpidl.nn.torch.tensors import Arguments
 from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
 from mpidl.nn.torch.tracking.effects import (
-    describe_lost_eval_mode,
     overlapping_tensors,
     unstable_paths,
 )
@@ -110,7 +109,6 @@ class ModuleBlueprint:
         is_paged = self.factory.pager is not None
         keep_memory(KEPT_IF_SHARDED if is_paged or self.factory.options.shards_gradients else KEPT)
         self.module = self.factory.create(self.seed)
-        self._mode_warning = describe_lost_eval_mode(self.module)  # before any test pass
         if not (is_paged or is_large(self.module)):
             keep_memory(KEPT)
         self.is_reused = not self.factory.options.conservative and is_large_and_new(self.module)
@@ -208,6 +206,14 @@ class ModuleBlueprint:
                 if is_trained and not is_lazy(weight) and weight.layout == torch.strided:
                     weight.data = weight.data * (1 + weight.data.sin() / 16)
             yield module
+
+    @contextmanager
+    def disposable_passes(
+        self, trial: ModuleTrial
+    ) -> Iterator[tuple[torch.nn.Module, Callable[[int], object]]]:
+        """Yield an instance, and a function that runs a training pass on so many samples."""
+        with self.disposable() as module, self._trying(module), self.device.seeded(0, exact=True):
+            yield module, partial(trial.input.call, module.train(), 0)
 
     @contextmanager
     def _lend(self) -> Iterator[Any]:
@@ -413,8 +419,6 @@ class ModuleBlueprint:
             yield f"{list_names(self.factory.converted)} converted to float32: {reason}"
         for trial in self.trials.values():
             yield from trial.doubts
-        if self._mode_warning:
-            yield self._mode_warning
         if self._unseeded:
             yield (
                 f"__init__ gives {list_names(self._unseeded)} other values each time, probably "

@@ -9,12 +9,10 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from mpidl.messages import list_names
 from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.snapshot.walk import EXTRA_STATE, Path, Walk, display_name, is_buffer
 from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
 from mpidl.patches import private
-from mpidl.usercode import generators
 from mpidl.usercode.inspection import is_a
 
 COMPARED_ELEMENTS = 1 << 20  # at once, in float64
@@ -26,14 +24,12 @@ class Effects:
 
     Attributes:
         advancing: State that each training pass changes and that the results can depend on.
-        generators: The random generators among that state.
         harmless: Batch norm statistics, caches and records of intermediate results.
         resized: Buffers whose shape changed.
         has_changes: Whether anything but batch norm statistics changed.
     """
 
     advancing: tuple[str, ...] = ()
-    generators: tuple[str, ...] = ()
     harmless: frozenset[str] = frozenset()
     resized: frozenset[str] = frozenset()
     has_changes: bool = False
@@ -102,11 +98,9 @@ class EffectProbe:
                 is_saved = display_name(path) in saved or path[-1] == EXTRA_STATE
                 if path in repeated or path in sampled or is_flag or is_saved:
                     advancing.append(path)
-        random = [p for p in advancing if p in entries and generators.kind_of(entries[p].value)]
         shapes = {name: buffer.shape for name, buffer in self._module.named_buffers()}
         return Effects(
             advancing=tuple(map(display_name, advancing)),
-            generators=tuple(map(display_name, random)),
             harmless=frozenset(map(display_name, {*changed, *assigned, *norms} - {*advancing})),
             resized=frozenset(n for n, shape in self._shapes.items() if shapes.get(n) != shape),
             has_changes=bool(changed),
@@ -142,17 +136,19 @@ def _have_same_values(first: Any, second: Any) -> bool:
     return bool(torch.equal(first, second) or torch.allclose(first, second, 0, 0, equal_nan=True))
 
 
-def describe_lost_eval_mode(module: Module) -> str:
-    """Return a warning if `module.train()` will undo the `eval()` of a submodule, or else ""."""
-    if is_lightning(module):  # its submodules keep their modes, as in Lightning
-        return ""
+def find_eval_parts(module: Module) -> tuple[str, ...]:
+    """Return the submodules whose `eval()` matters, and would be undone by `module.train()`."""
+    if is_lightning(module):  # its adapter keeps the modes, as Lightning does
+        return ()
     # A module that is wholly in eval mode has an empty path; it was only used for inference.
-    names = list_names(repr(path) for path in _find_eval_parts(module, "") if path)
-    return names and (
-        f"training calls train(), which takes the submodule(s) {names} out of eval mode, so that "
-        "dropout is active and running statistics change; to keep eval mode, override train() "
-        "(docs/reference/pytorch.md)"
-    )
+    return tuple(filter(None, _find_eval_parts(module, "")))
+
+
+def keep_in_eval_mode(module: Module, paths: Collection[str]) -> None:
+    """Put the submodules with these paths back into eval mode."""
+    for path, part in Module.named_modules(module) if paths else ():
+        if path in paths:
+            part.train(False)
 
 
 def _find_eval_parts(module: Module, path: str) -> Iterator[str]:

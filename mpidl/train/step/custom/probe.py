@@ -1,4 +1,4 @@
-"""Warns of a custom loss whose value depends on how a batch is cut into micro-batches."""
+"""Rejects a custom loss whose value depends on how a batch is cut into micro-batches."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ import numpy as np
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
 from mpidl.data.custom.dropping import open_batch
+from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.forward import GatherPending
+from mpidl.modeling.custom_loss import PER_MICRO_BATCH as SETTING
 from mpidl.nn.torch.step.layer import TRAINING, StepModule
 from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import parse_result
@@ -29,22 +31,31 @@ class SplitProbe:
     """Checks that the loss of `training_step` does not depend on the split into micro-batches.
 
     It compares the loss of a small batch with the combined loss of two parts of that batch, in
-    evaluation mode. There is no warning if `training_step` calls `step.gather` or fails, or if it
+    evaluation mode. It passes if `training_step` calls `step.gather` or fails, or if it
     or the collate function draws random numbers.
+
+    Args:
+        parts: The number of micro-batches whose gradients enter one update.
     """
 
     def __init__(
-        self, layer: StepModule, source: BatchSource, train: TrainConfig, position: StepContext
+        self,
+        layer: StepModule,
+        source: BatchSource,
+        train: TrainConfig,
+        position: StepContext,
+        parts: int,
     ) -> None:
+        self._parts = parts
         self._layer = layer
         self._source = source
         self._train = train
         self._position = replace(position, split="validation")
 
     def run(self, context: Context) -> None:
-        """Warn if the loss depends on the split. The module's state is preserved. Collective."""
-        layer, parts = self._layer, max(self._train.micro_batch_count, context.size)
-        size = min(MAX_SAMPLES, self._train.global_batch // parts)
+        """Raise if the loss depends on the split. The module's state is preserved. Collective."""
+        layer, parts = self._layer, self._parts
+        size = min(MAX_SAMPLES, self._train.global_batch // max(parts, context.size))
         if parts == 1 or size < 2:
             return
         # With ZeRO stage 3, a rank that fails must still serve its shards to the others.
@@ -62,7 +73,8 @@ class SplitProbe:
                 layer.is_eager = False
                 restore()
                 if is_dependent and context.is_root:
-                    logger.warning(f"{layer.title}: {_WARNING.format(parts=parts)}")
+                    what = _DEPENDS.format(parts=parts)
+                    raise ConfigError(what, where=layer.title, setting=SETTING, remedy=_REMEDY)
 
     def _depends_on_split(self, size: int) -> bool:
         indices = np.linspace(0, len(self._source) - 1, size).astype(np.int64)
@@ -102,10 +114,11 @@ _UNCHECKED = (
     "cannot check whether the loss depends on the split into micro-batches, because training_step "
     "fails on a few samples in evaluation mode"
 )
-_WARNING = (
+_DEPENDS = (
     "the loss of training_step is not a mean over the samples: parts of a batch give another value "
-    "or gradient than the whole. It is computed for each of {parts} micro-batches "
-    "(train.micro_batches), so the result differs from one pass over the global batch. Return a "
-    "pair (sum, count) for a mean over tokens, atoms or weights, or use step.gather if the loss "
-    "couples samples"
+    "or gradient than the whole, and each step has {parts} micro-batches"
+)
+_REMEDY = (
+    "return a pair (sum, count) for a mean over tokens, atoms or weights, or use step.gather if "
+    f"the loss couples samples; or set {SETTING} = true to average the micro-batches' losses"
 )
