@@ -77,6 +77,8 @@ class DataConfig(Section, frozen=True):
         by_position: Take all datasets as they are stored. By default, their coordinates are
             compared with `model.weights` and the first training dataset, and aligned if only
             their order differs.
+        trust_held_out: Start although the validation or test set shares samples with the training
+            data, or has columns in other units.
         aligned_axes: The dimensions that are aligned by their coordinates even if an integer field
             or a class may refer to their positions, such as ["station"]. Without this, another
             order of such a dimension is an error. The model stores them for `predict`.
@@ -208,6 +210,7 @@ class DataConfig(Section, frozen=True):
     use_groups: bool | None = None
     log: bool | Literal["auto"] | tuple[str, ...] | Thresholds | None = None
     staggered_axes: bool | None = None
+    trust_held_out: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

@@ -65,6 +65,7 @@ def migrate(tree: Tree) -> dict[str, Any]:
         data.setdefault("legacy_seeds", True)  # absent up to 0.4.0
     if any(":" in str(_read_name(settings.get(name))) for name in ("model", "loss")):
         train.setdefault("loss_per_micro_batch", True)  # the user's code never got a whole batch
+        train.setdefault("per_rank_state", True)
     return settings
 
 

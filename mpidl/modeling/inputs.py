@@ -138,8 +138,6 @@ def choose_task(
     axes |= {name: as_stack(manifest.fields[name], axes.get(name)) for name in stacks}
     arrangement = Arrangement(axes, {n: s for n, s in (levels or {}).items() if n not in stacks})
     features, labels = map(arrangement.view, stored)
-    if config.augment.entries:
-        _note_misplaced(features)
     is_apart = _find_arguments(manifest, config) is not None
     constants = [] if is_apart or config.task.name == "rollout" else find_constants(stored[0])
     gridded = {name: field for name, field in features.items() if name not in constants}
@@ -299,15 +297,6 @@ def _name_targets(spec: InputSpec, manifest: Manifest, reader: Reader | None) ->
     if spec.task == "rollout":
         return replace(spec, features=named)
     return replace(spec, target=replace(spec.target, fields=named))
-
-
-def _note_misplaced(features: dict[str, Field]) -> None:
-    for name, field in features.items():
-        if names := FieldAxes.of_map(field).names:
-            logger.info(
-                f"{name!r} is ({', '.join(names)}), but this model and [augment] take its last "
-                'axis for the channels; data.layout = "axes" follows the names'
-            )
 
 
 def _check_exact(data: DataConfig, spec: InputSpec, where: str) -> None:

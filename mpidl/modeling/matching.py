@@ -66,11 +66,7 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
             )
         return measure_levels(reader, unmeasured)
 
-    if config.data.spatial_axes == "all" and not config.data.arranges_axes:
-        logger.info("data.spatial_axes has no effect without data.named_axes = true")
     if not (config.data.arranges_axes or takes_channels_first(config)):
-        if config.data.exact_levels:
-            logger.info("data.exact_levels has no effect without data.named_axes = true")
         return {}
     return context.on_root(measure, "measuring the levels", dict[str, Statistics])
 
@@ -171,7 +167,8 @@ def build_task_and_model(
         else:
             _warn_of_planes(task)
         built = corrected or built
-    _note_arrangement(*built, config, features)
+    if note := doubt_series_order(built[0].spec, config.model.name, features):
+        logger.info(note)
     return built
 
 
@@ -243,19 +240,17 @@ def _with_setting(
     return error.replace(remedy=f"{error.remedy}; {advice}")
 
 
-def _note_arrangement(
-    task: Task, model: Model, config: Config, features: Mapping[str, Field]
-) -> None:
-    spec, output = task.spec, model.ends.output_shape
+def check_volume(task: Task, model: Model) -> None:
+    """Reject a module whose cubes fit the label only because their axes are equally long."""
     space = task.input_shape[:-1]
     is_cube = len(space) > 2 and len(set(space)) == 1 and model.layers[0].kind == TORCH
-    if is_cube and output == space == squeeze(spec.target.shape):
-        logger.routed_warning(
-            "the module returns a volume without a channel axis, so its first spatial "
-            "axis is taken for the channels and moved last; return (n, 1, ...)"
+    if is_cube and model.ends.output_shape == space == squeeze(task.spec.target.shape):
+        raise ConfigError(
+            "the module returns a volume without a channel axis, so its first spatial axis would "
+            "be taken for the channels and moved last",
+            setting="model.name",
+            remedy="return (n, 1, ...)",
         )
-    if note := doubt_series_order(spec, config.model.name, features):
-        logger.info(note)
 
 
 def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> str:

@@ -97,3 +97,21 @@ def keep_saved_rounding(
     labels = tuple(choose(field, saved.target.fields) for field in spec.target.fields)
     kept = replace(spec, features=features, target=replace(spec.target, fields=labels))
     return kept.with_transforms(spec.transforms)
+
+
+def keep_constants_unscaled(spec: InputSpec) -> InputSpec:
+    """Return `spec` without the scales of inputs that are constant except in their last digits."""
+
+    def correct(field: FieldSpec) -> FieldSpec:
+        if len(field.mean) != len(field.std):
+            return field
+        pairs = zip(field.mean, field.std, strict=True)
+        stds = (std if std > MEAN_TOLERANCE * abs(mean) else 1.0 for mean, std in pairs)
+        return replace(field, std=tuple(stds))
+
+    features = tuple(map(correct, spec.features))
+    return (
+        spec
+        if features == spec.features or spec.task == "rollout"
+        else replace(spec, features=features)
+    )

@@ -70,7 +70,7 @@ from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
-from mpidl.task.rounding import keep_saved_rounding
+from mpidl.task.rounding import keep_constants_unscaled, keep_saved_rounding
 from mpidl.task.spec import CUSTOM
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble_step import StepPieces, build_custom_step, build_standard_step
@@ -293,6 +293,7 @@ def assemble_on(
     else:
         assembled = build_standard_step(config, pieces, teacher, division)
     step, evaluator, rate, custom_loss = assembled
+    step.dynamic.accepts_conflicts = bool(config.train.per_rank_state)
     _track_python_state(step, evaluator, private is not None, config.checkpoint.ignore)
     with context.fail_together("building the optimizer"):
         ema = build_ema(config, step, evaluator)
@@ -432,6 +433,9 @@ def _build_standard_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
     task = settle_conventions(config, task, model, data, saved.conventions)
+    if not (config.model.weights or transforms.settings):  # these are fitted to the present scales
+        task.spec = keep_constants_unscaled(task.spec)
+    warn_of_amplified_rounding(task)
     if saved.statistics is not None:
         fields = reader.manifest.fields
         task = task._copy_with_input_spec(keep_saved_rounding(task.spec, saved.statistics, fields))
@@ -528,7 +532,6 @@ def _match_task_and_model(
     note_size_limits(
         task.spec, reader.manifest, by_channel=by_channel, has_held_out=bool(config.data.held_out)
     )
-    warn_of_amplified_rounding(task)
     warn_of_unresolved_labels(task, model, 'set train.precision = "float64"')
     names = [n for n in task.spec.field_names if reader.fields[n].dtype in ("float16", "float32")]
     if names and model.parameters.dtype == "float64":

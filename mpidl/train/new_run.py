@@ -5,12 +5,23 @@ A resumed run is not checked, because it keeps the choices with which it began.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, cast
+
+from mpidl.data.schema.column_units import describe_other_units, list_units
 from mpidl.errors import ConfigError
+from mpidl.messages import list_names
+from mpidl.modeling.matching import check_volume
 from mpidl.modeling.prediction import check_pairing
+from mpidl.nn.frozen import TORCH
 from mpidl.task import AUTO
 from mpidl.task.metrics import has_known_direction
+from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.coupled_loss import check_coupled_loss
+from mpidl.train.step.dynamic_parameters import PER_RANK_STATE
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.module import TorchModule
 
 
 def check_new_run(parts: Parts) -> None:
@@ -19,6 +30,9 @@ def check_new_run(parts: Parts) -> None:
     with parts.data.context.fail_together("checking the settings"):
         _check_directions(parts)
         _check_probabilities(parts)
+        _check_module(parts)
+        if not config.data.trust_held_out:
+            _check_held_out(parts)
         check_pairing(parts.task, config.task.prediction)
         if parts.custom_loss is not None:
             check_coupled_loss(config, parts.custom_loss, parts.step)
@@ -56,4 +70,37 @@ def _check_probabilities(parts: Parts) -> None:
                 f"{name} needs logits, but the model returns probabilities",
                 setting="model.name",
                 remedy="remove the final softmax or sigmoid",
+            )
+
+
+def _check_module(parts: Parts) -> None:
+    layer = parts.model.layers[0]
+    if layer.kind != TORCH or parts.task.spec.task == CUSTOM:
+        return
+    module = cast("TorchModule", layer)
+    module.check_new_run()
+    check_volume(parts.task, parts.model)
+    names = module.list_sample_state()
+    passes = parts.step.context.size * parts.step.micro_batches
+    if names and passes > 1 and not parts.plan.config.train.per_rank_state:
+        raise ConfigError(
+            f"forward changes {list_names(names)} according to its samples, so {passes} passes "
+            "over parts of a batch give another result than one pass",
+            where=module.title,
+            setting=PER_RANK_STATE,
+            remedy=f"set {PER_RANK_STATE} = true to accept that; or update this state from "
+            "step.gather in a training_step",
+        )
+
+
+def _check_held_out(parts: Parts) -> None:
+    trained = list_units(parts.data.train.manifest.plan)
+    for split, reader in parts.data.held_out.items():
+        units = list_units(reader.manifest.plan)
+        differences = describe_other_units(units, trained, f"data.{split}", "data.train")
+        for finding in filter(None, (getattr(reader, "overlap", ""), *differences)):
+            raise ConfigError(
+                finding.partition("\n")[0],
+                setting="data.trust_held_out",
+                remedy=f"correct data.{split}, or set data.trust_held_out = true to use it anyway",
             )

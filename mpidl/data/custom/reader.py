@@ -51,6 +51,7 @@ class CustomReader(Reader):
 
     Attributes:
         sample_hashes: The hashes of the start-up comparison, which checkpoints store.
+        overlap: Describes the samples that this comparison has also found in an earlier split.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class CustomReader(Reader):
         self._load = partial(_load, dataset, stack)
         self._pool = WorkerPool(self._load, dataset, workers, spawn=spawn)
         self.sample_hashes: list[SampleHash] = []
+        self.overlap = ""
 
     def describe(self, fields: dict[str, Field]) -> None:
         """Set the fields of the manifest: the feature, and the label if there is one."""

@@ -517,6 +517,14 @@ class TorchModule(Layer, PythonState):
         buffer = self._state.buffers[name]
         return not buffer.is_integer and not buffer.is_rounded
 
+    def check_new_run(self) -> None:
+        """Raise `ConfigError` if the module would train another function than in plain PyTorch."""
+        self._blueprint.check_new_run()
+
+    def list_sample_state(self) -> list[str]:
+        """Return the state that the test passes have changed according to their samples."""
+        return [name for name in self._blueprint.sample_state if name not in self.harmless]
+
     def warnings(self, ranks: int) -> Iterator[str]:
         yield from self._blueprint.warnings()
         if self._sharding_obstacle is not None and not self.parameters.on_demand:

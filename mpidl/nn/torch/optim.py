@@ -501,17 +501,11 @@ class BoundOptimizers:
     def _estimate_initial(
         self, parts: dict[str, Values], phase: int, change: ChangedRun
     ) -> dict[str, Values]:
-        """Return the initial hyperparameters of a checkpoint of mpidl 0.4, which lacks them."""
+        """Return the initial hyperparameters of a checkpoint that lacks them."""
         optimizer = self.optimizers[phase]
         monitors = {bool(config.monitor) for config in self.schedulers if config.phase == phase}
         if change.has_new_model and _is_builtin(optimizer) and True not in monitors:
             return dict(plain_values(parts))  # training advances only the scheduled values
-        if change.has_new_model or len(monitors) == 2:
-            logger.routed_warning(
-                f"{type(optimizer).__name__} may keep the learning rate and other "
-                "hyperparameters of this checkpoint of mpidl 0.4, which lacks their initial "
-                "values; later checkpoints can be resumed with other values"
-            )
         return self._initial
 
     def _replay(

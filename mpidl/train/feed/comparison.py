@@ -81,26 +81,39 @@ def hash_contents(dataset: CustomDataset, seed: int, context: Context) -> Conten
     return context.on_root(read, f"reading {dataset.name}", Contents)
 
 
-def compare_splits(contents: Mapping[str, Contents]) -> None:
-    """Warn about each held-out dataset that shares samples with an earlier split."""
+def describe_overlaps(contents: Mapping[str, Contents]) -> dict[str, str]:
+    """Describe, by split, each held-out dataset that shares samples with an earlier split."""
+    overlaps = {}
     for first, second in combinations(contents, 2):
         if count := count_shared(contents[first], contents[second]):
-            logger.routed_warning(
-                f"data.{second} overlaps data.{first}: {count} of "
-                f"{len(contents[second])} compared samples are in both, apart from random "
-                "transforms, so its metrics are too optimistic. Give it other samples"
+            overlaps[second] = (
+                f"data.{second} overlaps data.{first}: {count} of {len(contents[second])} compared "
+                "samples are in both, apart from random transforms"
             )
+    return overlaps
 
 
 def compare_with_checkpoint(
-    hashes: Mapping[str, list[SampleHash]], stored: Mapping[str, list[SampleHash]]
+    hashes: Mapping[str, list[SampleHash]],
+    stored: Mapping[str, list[SampleHash]],
+    *,
+    accepts_changes: bool,
 ) -> None:
-    """Warn about each dataset whose samples differ from those that a checkpoint recorded."""
+    """Compare the samples of each dataset with those that a checkpoint recorded.
+
+    Raises:
+        DataError: The training samples differ, and changes are not accepted; on all ranks.
+    """
     for split, samples in hashes.items():
         if count := count_differences(stored.get(split, ()), samples):
-            logger.routed_warning(
-                f"data.{split} has changed since the checkpoint: {count} of "
-                f"{len(samples)} compared samples differ, and the run continues with the new ones. "
-                "If that is not intended, restore the data, and sort lists of files and sets of "
-                "names"
+            what = (
+                f"data.{split} has changed since the checkpoint: {count} of {len(samples)} "
+                "compared samples differ"
             )
+            if split == "train" and not accepts_changes:
+                remedy = (
+                    "restore the data, and sort lists of files and sets of names; or set "
+                    "checkpoint.accept_changes = true to continue with the new samples"
+                )
+                raise DataError(what, setting="data.train", remedy=remedy, agreed=True)
+            logger.routed_warning(f"{what}, and the run continues with the new ones")

@@ -20,7 +20,7 @@ from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.storage import choose_protection, read_bytes, write_output
-from mpidl.train.feed.comparison import compare_reads, compare_splits, hash_contents
+from mpidl.train.feed.comparison import compare_reads, describe_overlaps, hash_contents
 from mpidl.train.feed.data_sets import SOURCE
 
 SCAN_FILE = "dataset-statistics.json"
@@ -105,7 +105,8 @@ def _compare(
                 )
             readers.pop("spare").close()
         contents["train" if split == SOURCE else split] = hashes
-    compare_splits(contents)
+    for split, overlap in describe_overlaps(contents).items():
+        readers[split].overlap = overlap
     return data
 
 

@@ -50,7 +50,7 @@ KEPT = (
     *("data.exact_levels", "data.share_scales", "data.ignore_rare_gaps", "data.use_groups"),
     *("data.legacy_inputs", "data.legacy_seeds", "data.standardize_one_hot"),
     *("sync.recipe", "sync.by_node", "sync.average_every"),
-    "train.loss_per_micro_batch",
+    *("train.loss_per_micro_batch", "train.per_rank_state"),
 )
 Choices = dict[str, bool | int | str]  # values of `KEPT`
 
@@ -64,6 +64,7 @@ class _StoredSync(msgspec.Struct):
 
 class _StoredTrain(msgspec.Struct):
     loss_per_micro_batch: bool | None = None
+    per_rank_state: bool | None = None
 
 
 def follow_checkpoint(

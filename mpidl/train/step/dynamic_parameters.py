@@ -18,12 +18,15 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
+from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.usage import ATOL, RTOL, ParameterChange, ParameterUsage, Tracking
 from mpidl.optim import EMA, Optimizer, RunState
 from mpidl.sync import AnyStrategy
+
+PER_RANK_STATE = "train.per_rank_state"
 
 
 class Inexact(Enum):
@@ -59,9 +62,6 @@ class Inexact(Enum):
     PRIVATE_UNUSED = (
         "{} got no gradient in a step, but noise and weight decay still change them, because "
         "skipping them would reveal which samples were used. Use model.frozen for unused parameters"
-    )
-    PRIVATE_CHANGED = (
-        "the forward pass changes {}; epsilon does not cover such changes if they depend on samples"
     )
     SHARED_COUNT = (
         "{} got no gradient in some steps, but the custom optimizer has one step count for all "
@@ -227,6 +227,7 @@ class DynamicParameters:
         gradients: The reduced gradients of unfrozen parameters, concatenated; None if there are
             none. Whatever scales or measures the flat gradients must include them.
         unfrozen: Updates the parameters that were frozen at first.
+        accepts_conflicts: Whether passes may change a parameter differently, with a warning.
         optimized: The names of the parameters that the current optimizer updates, if it updates
             only a subset. The gradients of the other parameters are zeroed, so that clipping and
             loss scaling ignore them.
@@ -262,6 +263,7 @@ class DynamicParameters:
         self._skipped: frozenset[str] = frozenset()
         self._unfrozen_gradients: dict[str, Array] = {}
         self.active = bool(self._names)
+        self.accepts_conflicts = True
         self.gradients: Array | None = None
         self.unfrozen = UnfrozenParameters(parameters, optimizer)
         self.optimized: Container[str] | None = None
@@ -345,6 +347,7 @@ class DynamicParameters:
 
     def _skip(self, usage: ParameterUsage) -> None:
         """Select the unused parameters to skip, and warn of differences from plain PyTorch."""
+        self._reject_conflicts(usage.uneven)
         self._warn(Inexact.UNEVEN, usage.uneven)
         self._warn(Inexact.OVERLOOKED, usage.overlooked)
         self._warn(Inexact.DISCARDED, usage.discarded)
@@ -354,7 +357,14 @@ class DynamicParameters:
             return
         if self._private:
             self._warn(Inexact.PRIVATE_UNUSED, usage.unused)
-            self._warn(Inexact.PRIVATE_CHANGED, usage.changed)
+            if usage.changed:
+                raise ConfigError(
+                    f"the forward pass changes {list_names(usage.changed)} without noise, which "
+                    "differential privacy does not allow",
+                    setting="privacy",
+                    remedy="remove that change from forward, such as the max_norm of an embedding",
+                    agreed=True,
+                )
             return
         self._skipped = frozenset(usage.unused)
         shard = self._strategy.shard
@@ -419,7 +429,20 @@ class DynamicParameters:
                 conflicts.append(name)
             values[slot.start : slot.stop] = ops.to_device(target)
         self._strategy.load_values(values)
+        self._reject_conflicts(conflicts)
         self._warn(Inexact.CONFLICT, conflicts)
+
+    def _reject_conflicts(self, names: Sequence[str]) -> None:
+        """Raise before the update if the passes of a step have changed parameters differently."""
+        if names and not self.accepts_conflicts:
+            raise ConfigError(
+                f"the forward pass changes {list_names(names)} according to the samples of each "
+                "micro-batch, so the result would differ from one pass over the batch",
+                setting=PER_RANK_STATE,
+                remedy="initialize such parameters before the run, and pass them as model.weights; "
+                f"or set {PER_RANK_STATE} = true to use the values of the lowest rank",
+                agreed=self._strategy.updates_in_step and self._strategy.reduces_gradients,
+            )
 
     def _reduce_extra(self, names: list[str], local: dict[str, Array], loss_scale: float) -> None:
         """Sum over the ranks the gradients that were not in the flat buffer."""

@@ -100,7 +100,6 @@ UNLIKE_LOSSES = {  # with their label and the width of their output
     "hazard": ("time and event", 1, "F.softplus(o.flatten() * (y[:, 0].tanh() - y[:, 1])).mean()"),
     "cox": ("time and event", 1, f"(y[:, 1] * ({AT_RISK} - o.flatten())).mean()"),
 }
-NO_MEANS = ("covariance", "ranking", "dice", "cox", "sum")
 
 
 @dataclass(frozen=True)
@@ -150,8 +149,8 @@ class LossCase:
         return False
 
     def meets_a_limit(self, ranks):
-        """Return whether the loss broadcasts, or is no mean that several ranks could share."""
-        return (ranks > 1 and self.loss in NO_MEANS) or _broadcasts(self)
+        """Return whether the loss broadcasts."""
+        return _broadcasts(self)
 
 
 def draw_loss_case(seed):

@@ -28,6 +28,7 @@ from mpidl.nn.torch.state import stored_shape
 from mpidl.nn.torch.tensors import Arguments
 from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
 from mpidl.nn.torch.tracking.effects import (
+    find_aliased_parameters,
     overlapping_tensors,
     unstable_paths,
 )
@@ -99,6 +100,7 @@ class ModuleBlueprint:
         unstable: Entries that differ between two constructions with the same seed.
         ignores_samples: Whether training passes change the module's state, but only in ways that do
             not depend on the samples, as with a counter.
+        sample_state: The state that training passes are known to change according to the samples.
     """
 
     def __init__(self, make: Callable[[], Any], title: str, arguments: Arguments) -> None:
@@ -125,8 +127,10 @@ class ModuleBlueprint:
         self.recalled: ModuleCall | None = None
         self.unstable: frozenset[Path] = frozenset()
         self.ignores_samples = False
+        self.sample_state: tuple[str, ...] = ()
         self._unseeded: list[str] = []
         self._overlapping: list[str] = []
+        self._aliases: list[str] = []
         self.request = TrialRequest()
 
     def set_request(self, request: TrialRequest) -> None:
@@ -281,6 +285,7 @@ class ModuleBlueprint:
         factory = self.factory
         with factory.trying(self.module):  # a sharded parameter hides its class otherwise
             self._overlapping = overlapping_tensors(self.module)
+            self._aliases = find_aliased_parameters(self.module)
         call = factory.options.call
         if call is not None and call.shape == shape:
             trial = self._recall(call)
@@ -295,7 +300,8 @@ class ModuleBlueprint:
         if factory.options.only_evaluates:
             return trial
         if trial.effects.advancing and not trial.input.takes_ids:  # made-up ids are all equal
-            self.ignores_samples = self._ignores_samples(trial)
+            dependent = self._find_sample_state(trial)
+            self.ignores_samples, self.sample_state = dependent == (), dependent or ()
         return trial
 
     def _find_call(self, shape: Shape) -> ModuleTrial:
@@ -335,9 +341,8 @@ class ModuleBlueprint:
                 raise ConfigError(what, where=self.title, remedy="run its trial") from error
         return trial
 
-    def _ignores_samples(self, trial: ModuleTrial) -> bool:
-        """Return whether the module's state updates are independent of the data, like a step
-        counter.
+    def _find_sample_state(self, trial: ModuleTrial) -> tuple[str, ...] | None:
+        """Return the state whose updates depend on the data; None if that is unknown.
 
         Two instances are trained on batches of different values and sizes, and their states are
         compared.
@@ -348,9 +353,9 @@ class ModuleBlueprint:
             first = self._record_passes(trial, 0, smaller, saves=True)
             second = self._record_passes(trial, 1, smaller + 1, saves=not is_tight)
             if first is not None and second is not None:
-                changed = map(display_name, differing(first, second))
-                return set(trial.effects.advancing).isdisjoint(changed)
-        return False
+                changed = set(map(display_name, differing(first, second)))
+                return tuple(name for name in trial.effects.advancing if name in changed)
+        return None
 
     def _record_passes(
         self, trial: ModuleTrial, seed: int, samples: int, *, saves: bool
@@ -405,6 +410,26 @@ class ModuleBlueprint:
             entries = unstable_paths(first, second)
         self.unstable = frozenset(entries)
         self._unseeded = [display_name(p) for p, value in entries.items() if is_mutable(value)]
+
+    def check_new_run(self) -> None:
+        """Raise `ConfigError` if the module would train another function than in plain PyTorch."""
+        if self._aliases:
+            raise ConfigError(
+                f"{list_names(self._aliases)} share memory with another parameter in __init__, "
+                "but would be trained separately",
+                where=self.title,
+                setting="model.name",
+                remedy="assign the same Parameter object to tie weights, take views in forward, or "
+                "call .clone()",
+            )
+        for names in filter(None, (trial.ambiguous_scalars for trial in self.trials.values())):
+            raise ConfigError(
+                f"forward gets {', '.join(names)} with the shape (n, 1), and computes other "
+                "outputs than with a DataLoader's (n,)",
+                where=self.title,
+                setting="model.name",
+                remedy="call .reshape(-1) or .reshape(-1, 1) on each",
+            )
 
     def warnings(self) -> Iterator[str]:
         """Yield a warning for each difference from training the module in plain PyTorch."""

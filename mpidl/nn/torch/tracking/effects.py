@@ -205,6 +205,18 @@ def overlapping_tensors(module: Any) -> list[str]:
     ]
 
 
+def find_aliased_parameters(module: Module) -> list[str]:
+    """Return the trainable parameters that begin in the memory of an earlier one."""
+    first_names: dict[tuple[int, int], str] = {}
+    aliases = []
+    for name, tensor in module.named_parameters():
+        if tensor.requires_grad and _has_memory(tensor):
+            place = private.storage_id(tensor), int(tensor.storage_offset())
+            if first_names.setdefault(place, name) != name:
+                aliases.append(name)
+    return aliases
+
+
 def _has_memory(tensor: Any) -> bool:
     is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and not tensor.is_meta
     return is_plain and tensor.layout == torch.strided and tensor.numel() > 0

@@ -64,7 +64,7 @@ class TrialReview:
             self._check_batch_axis()
         elif self._request.scalar_fields:
             trial = self._compare_scalars(trial)
-        return replace(trial, doubts=(*trial.doubts, *self._doubt_floats(declared)))
+        return replace(trial, doubts=tuple(self._doubt_floats(declared)))
 
     def _with(self, **changes: object) -> TrialInput:
         arguments = replace(self._input.arguments, **changes)  # type: ignore[arg-type]
@@ -130,11 +130,7 @@ class TrialReview:
         assert usual is not None and other is not None and again is not None
         if are_close(usual.flatten(), other.flatten(), 1e-2) or not are_close(usual, again):
             return trial
-        doubt = (
-            f"forward gets {', '.join(names)} with the shape (n, 1), and computes other outputs "
-            "than with a DataLoader's (n,); call .reshape(-1) or .reshape(-1, 1) on each"
-        )
-        return replace(trial, doubts=(doubt,))
+        return replace(trial, ambiguous_scalars=names)
 
     def _doubt_floats(self, declared: Arguments) -> list[str]:
         """Return a warning if integers are passed as floats only because the module rejects 0."""

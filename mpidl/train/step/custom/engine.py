@@ -44,6 +44,7 @@ from mpidl.optim import RunState
 from mpidl.step import StepContext
 from mpidl.sync import StepScalars
 from mpidl.sync.conflicts import reject_conflicts
+from mpidl.sync.consistency import tensor_checksum
 from mpidl.sync.synchronous.allreduce.strategy import AllReduce
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.custom.sums import DeviceTermReducer, TermReducer
@@ -153,6 +154,7 @@ class CustomPasses(BatchPasses):
         self._needs_all_reduce = False
         self._has_gathered = False
         self._is_reported = False
+        self._summaries: list[tuple[bytes, int]] = []  # of the state before the first two steps
         self._timed = options.timed
         self._forward: ForwardPasses | None = None
         self._terms = 0  # of the loss, in the current step
@@ -302,9 +304,16 @@ class CustomPasses(BatchPasses):
         device = device_of(self.step.model.ops).kind if self.step.is_queued else ""
         place = self.layer, TRAINING, self._exchange
         forward = ForwardPasses(*place, is_alone=is_alone, clone=self.reuses_batch, device=device)
-        if self._has_gathered or step == 0:
+        if not is_alone and (self._has_gathered or self._changes_state()):
             forward.prepare_repeats()
         return forward
+
+    def _changes_state(self) -> bool:
+        """Return whether a repeated pass may advance state, judging by this job's first step."""
+        if len(self._summaries) < 2:
+            statistics = tensor_checksum(self.step.model.parameters.statistics)
+            self._summaries.append((self.layer.export_state().data, statistics))
+        return len(self._summaries) < 2 or self._summaries[0] != self._summaries[1]
 
     def _expect_forward(self) -> None:
         """Make each synchronized batch norm check for failed ranks before its all-reduce."""

@@ -24,7 +24,8 @@ from mpidl.usercode.code import explain
 
 MAX_SAMPLES = 12
 PARAMETERS = 4  # the last ones, whose gradients take little of a backward pass
-TOLERANCE = 1e-3  # relative; 50 times as much with mixed precision
+TOLERANCES = {"float64": 1e-5, "float32": 1e-3}  # relative
+MIXED_TOLERANCE = 0.05
 
 
 class SplitProbe:
@@ -79,17 +80,22 @@ class SplitProbe:
     def _depends_on_split(self, size: int) -> bool:
         indices = np.linspace(0, len(self._source) - 1, size).astype(np.int64)
         trained = [p for p in self._layer.module.parameters() if p.requires_grad]
-        difference = find_split_difference(
-            self._evaluate,
-            (indices, 0),
-            [(part, 0) for part in np.split(indices, [-(-size // 3)])],
-            TOLERANCE * (1 if self._train.precision == "float32" else 50),
-            leaves=[] if self._layer.parameters.gathers_in_passes else trained[-PARAMETERS:],
-            # Both reseed the step and the collate function. Only the first also changes random
-            # transforms, and only the second changes a loss that depends on the order.
-            repeats=[(indices, 1), (indices[::-1].copy(), 0)],
+        # One split may give both parts the same share of masked values, or the same mean.
+        splits = (np.split(indices, [-(-size // 3)]), (indices[::2], indices[1::2]))
+        differences = (
+            find_split_difference(
+                self._evaluate,
+                (indices, 0),
+                [(part, 0) for part in parts],
+                TOLERANCES.get(self._train.precision, MIXED_TOLERANCE),
+                leaves=[] if self._layer.parameters.gathers_in_passes else trained[-PARAMETERS:],
+                # Both reseed the step and the collate function. Only the first also changes random
+                # transforms, and only the second changes a loss that depends on the order.
+                repeats=[(indices, 1), (indices[::-1].copy(), 0)],
+            )
+            for parts in splits
         )
-        return bool(difference)
+        return any(differences)
 
     def _evaluate(self, parts: Sequence[tuple[Any, int]]) -> Iterator[list[tuple[Any, float]]]:
         """Yield the terms of the loss for each pair of sample indices and a seed."""
