@@ -14,7 +14,7 @@ _ONE_PASS = "or train on one rank with train.micro_batches = 1"
 _CAUSES = {
     "loss": (
         "the loss is not a mean over samples, but it is computed per micro-batch and averaged",
-        f"make the loss return the mean of per-sample terms or a pair (sum, count), {_ONE_PASS}",
+        f"remove train.loss_per_micro_batch, return a mean or a pair (sum, count), {_ONE_PASS}",
     ),
     "targets": (
         "the loss seems to be written for another shape of the targets, and broadcasts them",

@@ -242,7 +242,10 @@ class Trials:
             records: Whether to keep the tensors of each step.
         """
         release_memory()  # of earlier trials
+        # A run stops where it finds that the split changes the result. The check measures that.
+        config = replace(config, train=replace(config.train, per_rank_state=True))
         trainer = Trainer(config, self.context, say=current_writer(), observers=[])
+        trainer.parts.step.probe = None
         trainer.callbacks.disable()
         if not self.config.train.sets_micro_batches:  # the first run is the job as it is given
             self.is_split_by_ranks = trainer.parts.unsplit_reason == BY_DEFAULT

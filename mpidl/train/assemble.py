@@ -432,7 +432,8 @@ def _build_standard_model(
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
-    task = settle_conventions(config, task, model, data, saved.conventions)
+    if is_code(config.model.name) or is_code(config.loss.name) or config.loss.name == "bce":
+        task = settle_conventions(config, task, model, data, saved.conventions)
     if not (config.model.weights or transforms.settings):  # these are fitted to the present scales
         task.spec = keep_constants_unscaled(task.spec)
     warn_of_amplified_rounding(task)

@@ -112,7 +112,7 @@ def build_standard_step(
 
         step = DividedStep(*components, division, options, pieces.observers)
     else:
-        if needs_gather(config, chosen, pieces.strategy, options.micro_batches):
+        if chosen.is_own and needs_gather(config, chosen, pieces.strategy, options.micro_batches):
             from mpidl.train.step.parts.gathered import GatheredPasses
 
             logger.info("the loss may couple samples, so it gets the outputs of the whole batch")

@@ -19,7 +19,6 @@ from mpidl.task.regression import Regression
 from mpidl.task.spec import CUSTOM, Conventions
 from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.micro_batches import is_stored_instance
-from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.module import TorchModule
@@ -53,8 +52,6 @@ def _choose(
     config: Config, task: Task, model: Model, module: TorchModule | None, data: DataSets
 ) -> Conventions:
     reader, context = data.train, data.context
-    if not (is_code(config.model.name) or is_code(config.loss.name) or config.loss.name == "bce"):
-        return Conventions()
     # With differential privacy, nothing may depend on the samples without noise.
     is_read = (
         isinstance(task, Regression) and has_own_loss(config.loss) and not config.privacy.is_on

@@ -34,7 +34,7 @@ def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | 
     repeated = forward(modules[0])
     changed = compare_tensors(1, "buffer", copy_buffers(modules[0]), buffers)
     with FixedRandomness():  # constant, because the parts of the loss do not name their samples
-        is_custom = half and isinstance(criterion, CustomCriterion)
+        is_custom = half and isinstance(criterion, CustomCriterion) and not reference.gathers_loss
         if is_custom and criterion.differs_in_parts(outputs, targets, tolerance):
             return Cause.of("targets" if criterion.form_warning else "loss")
     if changed or differ(repeated, outputs):

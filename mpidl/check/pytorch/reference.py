@@ -48,6 +48,7 @@ from mpidl.patches.private import BatchNormBase
 from mpidl.step import StepContext, activate
 from mpidl.task import AUTO
 from mpidl.train.assemble import Parts
+from mpidl.train.coupled_loss import find_gather_obstacle
 from mpidl.train.step.custom.evaluation import describe_run
 from mpidl.train.step.engine import StepBatch
 from mpidl.train.torch_flags import flags_for_device
@@ -321,6 +322,7 @@ class PlainPyTorch(PlainTraining):
 
     Attributes:
         batches: The global batches of the first steps.
+        gathers_loss: Whether the job computes a loss that couples samples on the whole batch.
     """
 
     def __init__(self, config: Config, parts: Parts, steps: int) -> None:
@@ -328,6 +330,7 @@ class PlainPyTorch(PlainTraining):
         self._loss = parts.step.loss
         self._loss_name = parts.task.losses[0] if config.loss.name == AUTO else config.loss.name
         self._is_plain = is_plain_step(parts)
+        self.gathers_loss = not (config.train.loss_per_micro_batch or find_gather_obstacle(config))
         self.batches, self._samples = [], []
         for batch in islice(read_batches(parts), steps):
             self.batches.append(self._join(batch, parts))

@@ -253,6 +253,6 @@ def describe_broadcast(chosen: FormTrial) -> str:
         return ""
     return (
         f"the loss broadcasts its targets of shape {format_batch_shape(chosen.shape[1:])}, and no "
-        "other shape avoids that: it compares each output with all targets of its micro-batch\n"
+        "other shape avoids that: it compares each output with all targets of its batch\n"
         "  what to do: unless that is intended, give both the same shape where they are combined"
     )

@@ -9,7 +9,6 @@ import mpidl
 from mpidl.comm.context import single_rank
 from mpidl.config import build_config
 from mpidl.errors import DataError
-from mpidl.log import route_messages
 from mpidl.train.feed.custom_data import open_custom_readers
 from tests.support import seeded_datasets
 from tests.support.custom_datasets import Images
@@ -18,10 +17,11 @@ from tests.support.raising import raises
 
 pytestmark = pytest.mark.mpi
 IMAGES = {"dataset": "Images", "model": "mlp"}
+VALIDATION = {"validation": f"{FILE}:Noisy", "trust_held_out": True}
 JOBS = {
-    "step": {"data": {"workers": 1, "validation": f"{FILE}:Noisy"}},
+    "step": {"data": VALIDATION | {"workers": 1}},
     "built-in": IMAGES | {"data": {"train_args": {"size": 300}, "epoch_samples": 26}},
-    "zero": {"data": {"validation": f"{FILE}:Noisy"}, "sync": {"strategy": "zero", "stage": 3}},
+    "zero": {"data": VALIDATION, "sync": {"strategy": "zero", "stage": 3}},
 }
 
 
@@ -70,7 +70,7 @@ def test_ranks_train_as_one_rank_does(context, folder, job):
         ),
         pytest.param({"data": {"train_args": {"fatal": 20}, "workers": 1}}, id="worker"),
         pytest.param(
-            {"data": {"validation": f"{FILE}:Noisy", "validation_args": {"broken": 20}}},
+            {"data": VALIDATION | {"validation_args": {"broken": 20}}},
             id="validation",
         ),
     ],
@@ -93,14 +93,12 @@ def test_fit_counts_a_random_dataset_once(context, folder, store):
 
 
 @pytest.mark.ranks(2, 3)
-def test_one_rank_with_other_samples_is_reported(context, folder, monkeypatch):
+def test_one_rank_with_other_samples_is_an_error(context, folder, monkeypatch):
     last = context.size - 1
     monkeypatch.setenv("SCALE", "2" if context.rank == last else "1")
     tree = settings("run", data={"train": f"{seeded_datasets.__file__}:External"})
-    notes = []
-    with route_messages(notes.append):
+    with raises(DataError, setting="data.train", match=f"rank {last}"):
         open_custom_readers(build_config(tree, "test"), context, collates=True)
-    assert [f"rank {last}" in note for note in notes] == [True]
 
 
 @pytest.mark.core("curriculum_part")

@@ -27,6 +27,7 @@ def train(context, output, backend, sections, *, steps=0, resume=False):
         "train": {"epochs": 2, "global_batch": 8, "micro_batches": 4, "max_steps": steps},
         "backend": {"name": backend},
     } | model("Plain")
+    tree["data"]["trust_held_out"] = True
     tree |= {name: tree.get(name, {}) | section for name, section in sections.items()}
     tree["train"]["output"] = str(output)
     history = History()

@@ -5,6 +5,7 @@ CONFIG = """
 train = "data.py:Clouds"
 validation = "data.py:Clouds"
 validation_args = { size = 9 }
+trust_held_out = true
 collate = "data.py:collate"
 [model]
 name = "job.py:Energy"

@@ -1,4 +1,4 @@
-"""Training warns if it takes a submodule out of the eval mode that the user has set."""
+"""Training keeps a submodule in the eval mode that the user has set."""
 
 from __future__ import annotations
 
@@ -31,51 +31,49 @@ class Kept(Tuned):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("kind", ["instance", "class", "override"])
-def test_statistics_stay_fixed_or_the_run_warns(kind, tmp_path, capfd):
+def test_statistics_stay_fixed(kind, tmp_path):
     net = Tuned(freeze=False)
     net.backbone.eval()
     net = nn.Sequential(net.backbone, net.head)
     model = {"instance": net, "class": Tuned, "override": Kept}[kind]
     x = np.random.default_rng(0).normal(size=(20, 3))
     run = mpidl.fit(x, x[:, 0], model=model, epochs=1, output=tmp_path / "run")
-    has_changed = bool(next(run.module.children())[1].num_batches_tracked)
-    assert has_changed == (kind != "override")
-    assert "".join(capfd.readouterr()).count("out of eval mode") == has_changed
+    assert not next(run.module.children())[1].num_batches_tracked
 
 
-def test_only_a_mode_that_matters_is_reported():
-    from mpidl.nn.torch.tracking.effects import describe_lost_eval_mode as describe
+def test_only_a_mode_that_matters_is_kept():
+    from mpidl.nn.torch.tracking.effects import find_eval_parts
 
-    assert "'0.backbone'" in describe(nn.Sequential(Tuned()))
-    assert "'0'" in describe(nn.Sequential(nn.Dropout().eval()))
-    assert not describe(nn.Sequential(nn.Dropout(0).eval(), nn.Linear(1, 1).eval(), Kept()))
-    assert not describe(Tuned().eval())
+    assert "0.backbone" in find_eval_parts(nn.Sequential(Tuned()))
+    assert "0" in find_eval_parts(nn.Sequential(nn.Dropout().eval()))
+    assert not find_eval_parts(nn.Sequential(nn.Dropout(0).eval(), nn.Linear(1, 1).eval(), Kept()))
+    assert not find_eval_parts(Tuned().eval())
     pretrained = type("Bert", (Tuned,), {"__module__": "transformers.bert"})().eval()
-    assert not describe(nn.Sequential(pretrained))
-    assert describe(nn.Sequential(pretrained.requires_grad_(False)))
+    assert not find_eval_parts(nn.Sequential(pretrained))
+    assert find_eval_parts(nn.Sequential(pretrained.requires_grad_(False)))
 
 
 def test_attributes_may_hide_the_methods_of_a_submodule():
-    from mpidl.nn.torch.tracking.effects import describe_lost_eval_mode as describe
+    from mpidl.nn.torch.tracking.effects import find_eval_parts
 
     block = Tuned().eval()
     block.modules = block.parameters = list(block.backbone)
-    assert "'0'" in describe(nn.Sequential(block))
+    assert "0" in find_eval_parts(nn.Sequential(block))
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("layer", [nn.Dropout(), nn.Dropout(0.0), nn.BatchNorm1d(3), nn.Tanh()])
 @pytest.mark.parametrize("conversion", ["script", "trace", "freeze"])
-def test_torchscript_is_reported_if_training_changes_its_output(layer, conversion):
-    from mpidl.nn.torch.tracking.effects import describe_lost_eval_mode as describe
+def test_torchscript_is_kept_if_training_changes_its_output(layer, conversion):
+    from mpidl.nn.torch.tracking.effects import find_eval_parts
 
     x = torch.arange(60.0).reshape(20, 3)
     block = nn.Sequential(layer).eval()
     block = torch.jit.trace(block, x) if conversion == "trace" else torch.jit.script(block)
     net = nn.Sequential(torch.jit.freeze(block) if conversion == "freeze" else block)
-    warning = describe(net)
+    parts = find_eval_parts(net)
     before = net(x)
-    assert bool(warning) != torch.equal(net.train()(x), before)
+    assert bool(parts) != torch.equal(net.train()(x), before)
 
 
 class Traced(Tuned):

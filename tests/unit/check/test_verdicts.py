@@ -15,6 +15,7 @@ CONFIG = f"""
 [data]
 train = "{JOBS}:Sorted"
 validation = "{JOBS}:Sorted"
+trust_held_out = true
 [model]
 name = "{JOBS}:Job"
 [train]

@@ -116,10 +116,13 @@ def test_a_line_with_other_units_gets_one_warning_on_each_route(unit, capsys):
     shard = "shard --feature speed --label y"
     for line in (f"{shard} a.txt --out a", f"{shard} c.txt --out c"):
         assert not count_warnings(line)
+    status = main(["train", "run.toml", "--set", "train.output=new", "--set", "data.validation=c"])
+    assert bool(status) == ("data.trust_held_out" in capsys.readouterr().err) == (unit != "RPM")
     routes = [
         f"{shard} a.txt b.txt --out both",
         "shard c.txt --like a --out like",
-        "train run.toml --set train.output=run --set data.validation=c",
+        "train run.toml --set train.output=run --set data.validation=c "
+        "--set data.trust_held_out=true",
         'train run.toml --set train.output=mixed --set data.train=["a","c"]',
         "predict run c.txt --out file.csv",
         "predict run c --out dataset.csv",

@@ -109,8 +109,8 @@ def test_broadcasting_that_fits_only_the_dry_run_selects_scalars(train):
         ("self.a(h) * (10 // site.reshape(-1, 1))", "unless data.exact"),
     ],
 )
-def test_other_inputs_than_those_of_a_data_loader_get_a_warning(train, forward, warning):
-    assert warning in train(forward)
+def test_other_inputs_than_those_of_a_data_loader_are_reported(train, forward, warning):
+    assert warning in train(forward, fails="DataLoader" in warning)
 
 
 def test_an_optional_argument_gets_the_feature_of_its_name(train, command, monkeypatch):
@@ -195,7 +195,7 @@ def test_validation_may_have_another_length_and_a_fixed_length_is_named(train, c
 
 def test_exports_compute_the_prediction_and_ask_for_samples(train, command):
     runtime = pytest.importorskip("onnxruntime")
-    train("h, self.a(h + self.table(site - 1))", "outputs[1].square().mean()")
+    train("h, self.a(h + self.table(site - 1))", "(outputs[1][:, 0] - y).square().mean()")
     shutil.rmtree("data")
     assert "--samples DATA" in command("export run m.onnx", fails=True)
     command("export run m.onnx --samples all.npz")
@@ -207,15 +207,14 @@ def test_exports_compute_the_prediction_and_ask_for_samples(train, command):
 
 @pytest.mark.core("self.b(h)")
 @pytest.mark.parametrize("extra", ["self.b(h)", "self.b(h).detach()", "self.a(h).exp()"])
-def test_a_head_that_the_loss_ignores_is_named_or_keeps_its_weights(train, extra):
+def test_a_head_that_the_loss_ignores_keeps_its_weights(train, extra):
     options = "--set optim.weight_decay=5"
     text = train(f"self.a(h), {extra}", "F.mse_loss(outputs[0][:, 0], y)", options)
-    is_named = "ignores the output 1, so the gradient of b.bias" in text
-    assert is_named == ("ignores the output" in text) == (extra == "self.b(h)")
+    assert "ignores" not in text
     weight = mpidl.load("run").module.b.weight
     shutil.rmtree("run")
     assert not main(["train", "run.toml", "--set", "optim.weight_decay=0"])
-    assert is_named != torch.equal(weight, mpidl.load("run").module.b.weight)
+    assert torch.equal(weight, mpidl.load("run").module.b.weight)
 
 
 @pytest.mark.parametrize("options", ["", "--set task.name=regression"])

@@ -122,7 +122,7 @@ def test_a_broadcast_that_no_shape_avoids_is_reported(train, command):
     loss = BROADCASTING.replace("y)", "y.view(-1, 1))")
     text = train("self.a(x)", loss, "time", "--set train.micro_batches=2")
     assert "no other shape avoids that" in text and "one rank" not in text
-    assert "no other shape avoids that" in command(CHECK, fails=True)
+    assert "no other shape avoids that" in command(CHECK)
 
 
 def pairwise(outputs, targets):
@@ -217,12 +217,9 @@ def test_outputs_unlike_the_labels_are_written_as_they_are(train, command):
         ("self.b(x).detach(), self.a(x).repeat(1, 3)", "sick", "the loss ignores it"),
     ],
 )
-def test_a_doubtful_pairing_gets_a_warning_in_each_prediction(
-    train, command, forward, labels, doubt
-):
+def test_a_doubtful_pairing_stops_the_run(train, command, forward, labels, doubt):
     loss = "o[1].square().mean()" + " + o[0].square().mean()" * ("detach" not in forward)
-    assert doubt in train(forward, loss, labels)
-    text = command("predict run t.csv --out p.npz")
+    text = train(forward, loss, labels, fails=True)
     assert doubt in text and "task.prediction = 0" in text
     for setting in ("task.prediction=0", "task.name=custom_loss"):
         text = train(forward, loss, labels, f"--set {setting}")

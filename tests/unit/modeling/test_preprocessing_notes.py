@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl import nn
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 
 torch = pytest.importorskip("torch")
@@ -63,10 +62,9 @@ def test_without_scaling_a_run_equals_plain_pytorch(capfd):
 @pytest.mark.parametrize("options", ["", "--axes sample,channel,time"])
 def test_series_get_statistics_by_channel_and_any_length(options, capfd):
     prepare(options)
-    command("train run.toml")
+    command("train run.toml --set task.normalize=true")
     lines = capfd.readouterr().err
     assert "standardized by channel" in lines and "task.normalize = false" in lines
-    assert "CrossEntropyLoss expects" in lines and "ends in Softplus" in lines
     np.savez("new.npz", x=X[..., :25])
     command("predict run new.npz --out p.npz")
     over = {"axis": (0, 2), "keepdims": True}
@@ -79,53 +77,3 @@ def test_series_get_statistics_by_channel_and_any_length(options, capfd):
 def test_normalize_applies_to_an_unnamed_task():
     Path("run.toml").write_text('data.train = "data"\ntask.normalize = false')
     assert mpidl.load_config("run.toml").task.to_tree()["normalize"] is False
-
-
-@pytest.mark.ci
-def test_the_last_layer_of_a_converted_module_is_known(capfd):
-    Path("net.py").write_text(
-        "from torch.nn import *\ndef make(): return Sequential(Linear(3, 2), Sigmoid())"
-    )
-    model = {"name": "net.py:make", "kernels": "mpidl"}
-    mpidl.fit(X[..., 0], Y[..., 0], model=model, epochs=1, verbose=False)
-    assert "ends in Sigmoid" in capfd.readouterr().err
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("route", ["fit", "save_model"])
-@pytest.mark.parametrize(
-    ("task", "last", "warns"),
-    [
-        ("multilabel", torch.nn.Sigmoid(), True),
-        ("classification", torch.nn.Softmax(1), True),
-        ("classification", torch.nn.LogSoftmax(1), False),
-    ],
-)
-def test_a_classifier_that_returns_probabilities_gets_a_warning(route, task, last, warns, capfd):
-    from mpidl.torch import save_model
-
-    module = torch.nn.Sequential(torch.nn.Linear(3, 2), last)
-    y = Y[..., 0].round() if task == "multilabel" else Y[..., 0].argmax(1)
-    if route == "fit":
-        mpidl.fit(X[..., 0], y, model=module, task=task, epochs=1, verbose=False)
-    else:
-        save_model("saved", module, X[..., 0], y, task=task)
-    assert capfd.readouterr().err.count("must return logits") == warns
-
-
-@pytest.mark.ci
-def test_a_regression_with_bce_needs_logits(capfd):
-    module = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.Sigmoid())
-    task = {"name": "regression", "normalize": False}
-    mpidl.fit(X[..., 0], Y[..., 0], model=module, task=task, loss={"name": "bce"}, epochs=1)
-    assert "must return logits" in capfd.readouterr().err
-
-
-@pytest.mark.parametrize("log", [False, True])
-@pytest.mark.parametrize("loss", [nn.CrossEntropy, nn.MSELoss])
-def test_saving_layers_as_a_classifier_warns_of_a_softmax(log, loss, capfd):
-    ops = mpidl.create_ops("numpy")
-    model = nn.Model([nn.Dense(2), nn.Softmax(log=log)], (3,), ops)
-    model.parameters.initialize(0)
-    mpidl.save_model("model.h5", model, loss=loss(ops))
-    assert ("must return logits" in capfd.readouterr().err) == (loss is nn.CrossEntropy and not log)

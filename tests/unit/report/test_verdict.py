@@ -180,7 +180,7 @@ def test_a_failure_gives_one_note(broken, monkeypatch, capsys):
 
 def test_a_custom_dataset_gets_no_extra_call():
     Path("data.py").write_text(DATASET)
-    data = {"train": "data.py:Samples", "validation": "data.py:Samples"}
+    data = {"train": "data.py:Samples", "validation": "data.py:Samples", "trust_held_out": True}
     train(data=data, train={"baselines": False, "report_samples": False, "output": "plain"})
     calls = len(Path("calls.txt").read_text())
     result, _ = train(data=data)

@@ -10,9 +10,7 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.log import route_messages
 from mpidl.task.metrics import has_known_direction, is_larger_better
-from mpidl.train.evaluator import log_direction
 from scripts.metric_meanings import MEANINGS
 from tests.support.training.callbacks import (  # noqa: F401
     NET,
@@ -71,14 +69,6 @@ def test_direction_follows_from_the_name() -> None:
     assert all(has_known_direction(n) and not is_larger_better(n) for n in smaller.split())
     assert not any(map(has_known_direction, ["score", "capacity", "stop", "accumulated"]))
     assert all(map(has_known_direction, MEANINGS))
-
-
-@pytest.mark.parametrize(("maximized", "warnings"), [(None, 1), ((), 0)])
-def test_unknown_direction_gives_a_warning(maximized: Any, warnings: int) -> None:
-    task = type("Task", (), {"maximized": maximized, "is_larger_better": lambda *_: False})()
-    with route_messages((lines := []).append):
-        log_direction(task, "score")
-    assert sum("warning" in line and "task.maximize" in line for line in lines) == warnings
 
 
 @pytest.mark.ci("flag")

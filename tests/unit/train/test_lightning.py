@@ -114,6 +114,7 @@ def test_training_equals_that_of_lightning(package: str, schedule: str, capsys: 
             "train": "job.py:samples",
             "validation": "job.py:samples",
             "test": "job.py:copies",
+            "trust_held_out": True,
             "shuffle": False,
         },
         train={"global_batch": BATCH, "log_every": 1},
@@ -203,7 +204,15 @@ def test_fit_takes_an_instance_and_a_dataset() -> None:
     Path("job.py").write_text(CLASSIFIER.format(package="lightning"))
     module = Code("job.py:Classifier", Path("job.py"), Path("job.py").read_bytes()).load()(width=4)
     samples = [{"x": torch.rand(3), "y": index % 3} for index in range(24)]
-    run = mpidl.fit(samples, model=module, epochs=1, batch_size=12, validation=samples, test=None)
+    run = mpidl.fit(
+        samples,
+        model=module,
+        epochs=1,
+        batch_size=12,
+        validation=samples,
+        test=None,
+        data={"trust_held_out": True},
+    )
     assert run.metrics["val/loss"] == run.metrics["loss"]
     assert run.module.hparams.width == 4 and run.module.global_step == 0
 
@@ -213,7 +222,8 @@ def test_the_commands_take_a_lightning_module() -> None:
 
     Path("job.py").write_text(CLASSIFIER.format(package="lightning"))
     Path("run.toml").write_text(
-        '[data]\ntrain = "job.py:samples"\nvalidation = "job.py:copies"\n[model]\n'
+        '[data]\ntrain = "job.py:samples"\nvalidation = "job.py:copies"\n'
+        "trust_held_out = true\n[model]\n"
         'name = "job.py:Classifier"\n[train]\nepochs = 2\nglobal_batch = 8\noutput = "run"\n'
     )
     assert main(["train", "run.toml"]) == main(["evaluate", "run"]) == 0

@@ -127,7 +127,8 @@ def test_output_that_cannot_be_stored_is_named(command, fault, name):
 @pytest.mark.ci
 def test_built_in_model_takes_a_custom_dataset(command):
     Path("run.toml").write_text(
-        'data = { train = "data.py:Pairs", validation = "data.py:Pairs" }\nmodel.name = "mlp"\n'
+        'data = { train = "data.py:Pairs", validation = "data.py:Pairs", trust_held_out = true }\n'
+        'model.name = "mlp"\n'
         'train = { epochs = 3, global_batch = 4, output = "run" }'
     )
     command("train run.toml")

@@ -22,8 +22,8 @@ from tests.support import custom_datasets  # noqa: E402
 from tests.support.custom_runs import FILE, settings, start, train  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 
-VALIDATION = {"validation": f"{FILE}:Noisy", "validation_args": {"size": 9}}
-IMAGES = {"validation": f"{FILE}:Images", "validation_args": {"size": 7}}
+VALIDATION = {"validation": f"{FILE}:Noisy", "validation_args": {"size": 9}, "trust_held_out": True}
+IMAGES = {"validation": f"{FILE}:Images", "validation_args": {"size": 7}, "trust_held_out": True}
 
 
 @pytest.fixture(autouse=True)
@@ -87,7 +87,6 @@ def test_workers_and_resuming_change_no_bit(context, job):
     notes = []
     actual = train(settings("run", **job), context, resume=True, notes=notes)
     np.testing.assert_equal(actual, expected)
-    notes = [note for note in notes if "overlaps" not in note]  # the validation sets do
     assert not [note for note in notes if "statistics" in note or "warning" in note]
 
 

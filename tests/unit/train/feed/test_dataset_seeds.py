@@ -14,7 +14,7 @@ from mpidl.checkpoint.settings import read_stored_config  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
 from mpidl.data.custom.dataset import CustomDataset  # noqa: E402
 from mpidl.data.custom.reader import ReadJob  # noqa: E402
-from mpidl.errors import DataError  # noqa: E402
+from mpidl.errors import ConfigError, DataError  # noqa: E402
 from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader  # noqa: E402
 from mpidl.log import route_messages  # noqa: E402
 from mpidl.models.weights.module import refresh_module  # noqa: E402
@@ -53,7 +53,8 @@ def open_splits(context, name, data=None):
     for split, reader in readers.items():
         with closing(reader):
             numbers[split] = list_inputs(reader)
-    return numbers, [note for note in notes if "warning" in note]
+    overlaps = [reader.overlap for reader in readers.values() if reader.overlap]
+    return numbers, [*overlaps, *(note for note in notes if "warning" in note)]
 
 
 def list_inputs(reader):
@@ -202,9 +203,18 @@ def test_the_comparison_reports_faults_and_nothing_else(context, name, data, exp
 def test_changed_samples_are_reported_on_resume(context, monkeypatch, scale, is_reported):
     train(settings("run", "External", train={"epochs": 1}), context)
     monkeypatch.setenv("SCALE", scale)
-    notes = []
-    train(settings("run", "External"), context, resume=True, notes=notes)
+    notes, changes = [], {"accept_changes": is_reported}
+    if is_reported:
+        with raises(DataError, setting="data.train", match="accept_changes"):
+            train(settings("run", "External"), context, resume=True)
+    train(settings("run", "External", checkpoint=changes), context, resume=True, notes=notes)
     assert any("data.train has changed" in note for note in notes) == is_reported
+
+
+def test_an_overlapping_validation_set_stops_a_new_run(context):
+    data = held_out("Table", {"size": 8})
+    with raises(ConfigError, setting="data.trust_held_out", match="overlaps"):
+        train(settings("run", "Table", data), context)
 
 
 @pytest.mark.slow

@@ -61,13 +61,22 @@ def test_a_rollout_weighs_its_frames_and_trains_the_loss(tmp_path, context):
 
 @pytest.mark.ci("masked")
 @pytest.mark.parametrize("name", ["masked", "contrastive", "two_terms", "noisy"])
-def test_other_losses_than_means_get_a_warning(tmp_path, context, warnings, name):
-    sections = plain.settings(tmp_path, context, name)
+def test_other_losses_than_means_do_not_depend_on_micro_batches(tmp_path, context, warnings, name):
+    sections, results = plain.settings(tmp_path, context, name), []
     for count in (1, 4):
         sections["train"] |= {"max_steps": 1, "micro_batches": count}
-        train(tmp_path / f"run{count}", context, **sections)
-        named = [text for text in warnings if "micro_batches" in text and "(sum, count)" in text]
-        assert len(named) == (count > 1 and name != "noisy")
+        results.append(plain.parameters_of(train(tmp_path / f"run{count}", context, **sections)))
+    for key, values in results[0].items():
+        np.testing.assert_allclose(results[1][key], values, atol=1e-5)
+    assert not warnings
+
+
+@pytest.mark.slow
+def test_a_coupled_loss_stops_a_private_run(tmp_path, context):
+    privacy = {"noise": 1.0, "clip": 1.0, "delta": 1e-3}
+    sections = plain.settings(tmp_path, context, "contrastive") | {"privacy": privacy}
+    with pytest.raises(mpidl.errors.ConfigError, match="loss_per_micro_batch"):
+        train(tmp_path / "run", context, **sections)
 
 
 @pytest.mark.parametrize("frozen", [[], ["dense1"]])

@@ -129,7 +129,9 @@ def test_a_named_callback_adds_the_metric_that_selects_the_best(capsys: Any) -> 
         'best = "lateness"\n[train]\nepochs = 3\nglobal_batch = 8\noutput = "run"\n'
         'callbacks = [{ name = "log.py:Log", file = "last" }]\n'
     )
-    assert main(["train", "project/run.toml"]) == 0
+    assert main(["train", "project/run.toml"]) == 1  # the name shows no direction
+    assert "task.maximize" in capsys.readouterr().err and not Path("run/last").exists()
+    assert main(["train", "project/run.toml", "--set", "task.maximize=[]"]) == 0
     assert Path("run/last").read_text() == "12"
     assert read_checkpoint(Path("run/checkpoints/best.h5")).meta.step == 2 * STEPS
     # Nothing that reads the run needs the callback.
@@ -202,7 +204,7 @@ def test_zero_3_has_no_whole_module() -> None:
 
 def test_a_missing_best_metric_is_reported_after_a_checkpoint() -> None:
     with raises(ConfigError, setting="task.best", match="nmad"):
-        train(History(), task={"best": "nmad"})
+        train(History(), task={"best": "nmad", "maximize": []})
     assert newest().meta.step == STEPS and not Path("run/checkpoints/best.h5").exists()
 
 

@@ -64,10 +64,13 @@ def test_changes_of_a_custom_dataset_are_reported_or_refused(monkeypatch):
     assert json.loads(Path("run/config.json").read_text())[WRITER]["samples"] == 16
     with raises(ConfigError, "17", setting="data.train"):
         train(f"{settings} data.train_args.size=17")
-    for change, scale in [("data.train_args.unused=1", "1"), ("", "2")]:
+    for change, scale in [
+        ("data.train_args.unused=1", "1"),
+        ("checkpoint.accept_changes=true", "2"),
+    ]:
         monkeypatch.setenv("SAMPLE_SCALE", scale)
         with prepared(f"{settings} {change}") as trainer:
-            assert ("the arguments" in trainer.said) == bool(change)
+            assert ("the arguments" in trainer.said) == (scale == "1")
             assert ("samples differ" in trainer.said) == (scale == "2")
     train(f"{settings} privacy.clip=1 privacy.noise=1 privacy.sampling=shuffle", overwrite=True)
     assert not read_meta(1).sample_hashes
