@@ -22,23 +22,24 @@ from mpidl.data.custom.hashes import (
     spread_indices,
 )
 from mpidl.data.custom.reader import CustomReader
+from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.modeling.datasets import check_length
 
 _REMEDY = (
-    "Sort lists of files and sets of names, keep no state between reads, and draw random numbers "
+    "sort lists of files and sets of names, keep no state between reads, and draw random numbers "
     "from a global generator or from an attribute of the dataset, which mpidl seeds"
 )
 
 
 def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:
-    """Warn if samples differ between reads, workers or ranks, else set `sample_hashes`. Collective.
+    """Compare samples between reads, workers and ranks, and set `sample_hashes`. Collective.
 
     Args:
         seed: The seed with which the run reads the dataset.
 
     Raises:
-        DataError: The lengths differ between ranks, or a sample cannot be read.
+        DataError: The lengths or samples differ between ranks, or a sample cannot be read.
     """
     check_length(reader.dataset, context)
     indices = spread_indices(len(reader))
@@ -53,15 +54,15 @@ def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:
     fault = context.size if count_differences(first[::-2], second) else fault
     fault = int(objects.largest(context.comm, fault)) if context.is_connected else fault
     if fault == context.size:
-        problem = "gives other values when a sample is read again or by a worker"
+        logger.routed_warning(
+            f"{reader.place} gives other values when a sample is read again or by a worker, so "
+            f"results depend on workers, ranks and resuming\n  what to do: {_REMEDY}"
+        )
     elif fault:
-        problem = f"has other samples on rank {fault} than on rank 0"
+        what = f"{reader.place} has other samples on rank {fault} than on rank 0"
+        raise DataError(what, setting=reader.dataset.setting, remedy=_REMEDY, agreed=True)
     else:
         reader.sample_hashes = hashes
-        return
-    logger.routed_warning(
-        f"{reader.place} {problem}, so results depend on workers, ranks and resuming. " + _REMEDY
-    )
 
 
 def hash_contents(dataset: CustomDataset, seed: int, context: Context) -> Contents:
@@ -80,26 +81,39 @@ def hash_contents(dataset: CustomDataset, seed: int, context: Context) -> Conten
     return context.on_root(read, f"reading {dataset.name}", Contents)
 
 
-def compare_splits(contents: Mapping[str, Contents]) -> None:
-    """Warn about each held-out dataset that shares samples with an earlier split."""
+def describe_overlaps(contents: Mapping[str, Contents]) -> dict[str, str]:
+    """Describe, by split, each held-out dataset that shares samples with an earlier split."""
+    overlaps = {}
     for first, second in combinations(contents, 2):
         if count := count_shared(contents[first], contents[second]):
-            logger.routed_warning(
-                f"data.{second} overlaps data.{first}: {count} of "
-                f"{len(contents[second])} compared samples are in both, apart from random "
-                "transforms, so its metrics are too optimistic. Give it other samples"
+            overlaps[second] = (
+                f"data.{second} overlaps data.{first}: {count} of {len(contents[second])} compared "
+                "samples are in both, apart from random transforms"
             )
+    return overlaps
 
 
 def compare_with_checkpoint(
-    hashes: Mapping[str, list[SampleHash]], stored: Mapping[str, list[SampleHash]]
+    hashes: Mapping[str, list[SampleHash]],
+    stored: Mapping[str, list[SampleHash]],
+    *,
+    accepts_changes: bool,
 ) -> None:
-    """Warn about each dataset whose samples differ from those that a checkpoint recorded."""
+    """Compare the samples of each dataset with those that a checkpoint recorded.
+
+    Raises:
+        DataError: The training samples differ, and changes are not accepted; on all ranks.
+    """
     for split, samples in hashes.items():
         if count := count_differences(stored.get(split, ()), samples):
-            logger.routed_warning(
-                f"data.{split} has changed since the checkpoint: {count} of "
-                f"{len(samples)} compared samples differ, and the run continues with the new ones. "
-                "If that is not intended, restore the data, and sort lists of files and sets of "
-                "names"
+            what = (
+                f"data.{split} has changed since the checkpoint: {count} of {len(samples)} "
+                "compared samples differ"
             )
+            if split == "train" and not accepts_changes:
+                remedy = (
+                    "restore the data, and sort lists of files and sets of names; or set "
+                    "checkpoint.accept_changes = true to continue with the new samples"
+                )
+                raise DataError(what, setting="data.train", remedy=remedy, agreed=True)
+            logger.routed_warning(f"{what}, and the run continues with the new ones")

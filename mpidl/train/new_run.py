@@ -1,0 +1,106 @@
+"""Stops a new run whose result depends on something that only the user knows.
+
+A resumed run is not checked, because it keeps the choices with which it began.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from mpidl.data.schema.column_units import describe_other_units, list_units
+from mpidl.errors import ConfigError
+from mpidl.messages import list_names
+from mpidl.modeling.matching import check_volume
+from mpidl.modeling.prediction import check_pairing
+from mpidl.nn.frozen import TORCH
+from mpidl.task import AUTO
+from mpidl.task.metrics import has_known_direction
+from mpidl.task.spec import CUSTOM
+from mpidl.train.assemble import Parts
+from mpidl.train.coupled_loss import check_coupled_loss
+from mpidl.train.step.dynamic_parameters import PER_RANK_STATE
+
+if TYPE_CHECKING:
+    from mpidl.nn.torch.module import TorchModule
+
+
+def check_new_run(parts: Parts) -> None:
+    """Reject the settings that leave the result open. Collective."""
+    config = parts.plan.config
+    with parts.data.context.fail_together("checking the settings"):
+        _check_directions(parts)
+        _check_probabilities(parts)
+        _check_module(parts)
+        if not config.data.trust_held_out:
+            _check_held_out(parts)
+        check_pairing(parts.task, config.task.prediction)
+        if parts.custom_loss is not None:
+            check_coupled_loss(config, parts.custom_loss, parts.step)
+
+
+def _check_directions(parts: Parts) -> None:
+    config, task = parts.plan.config, parts.task
+    selecting = {}
+    if config.task.best != AUTO and parts.evaluator is not None:
+        selecting["task.best"] = config.task.best
+    if config.optim.schedule == "plateau" and parts.has_schedule:
+        selecting["optim.plateau.metric"] = config.optim.plateau.metric
+    known = ["loss", *(task.metric_names if task.declares_metrics else ())]
+    for setting, name in selecting.items():
+        if task.maximized is None and name not in known and not has_known_direction(name):
+            raise ConfigError(
+                f"{setting} is {name!r}, whose name does not show which direction is better",
+                setting="task.maximize",
+                remedy=f'set task.maximize = ["{name}"] if larger is better, or else '
+                "task.maximize = []",
+            )
+
+
+def _check_probabilities(parts: Parts) -> None:
+    config, task = parts.plan.config, parts.task
+    needs_logits = {
+        "a language model": task.gives_tokens,
+        "task.distill": config.task.distill.run,
+        "task.linear_path": task.spec.fitted.skip,
+        "[parallel]": parts.step.division,
+    }
+    for name, is_used in needs_logits.items():
+        if is_used and task.spec.meaning.returns_probabilities:
+            raise ConfigError(
+                f"{name} needs logits, but the model returns probabilities",
+                setting="model.name",
+                remedy="remove the final softmax or sigmoid",
+            )
+
+
+def _check_module(parts: Parts) -> None:
+    layer = parts.model.layers[0]
+    if layer.kind != TORCH or parts.task.spec.task == CUSTOM:
+        return
+    module = cast("TorchModule", layer)
+    module.check_new_run()
+    check_volume(parts.task, parts.model)
+    names = module.list_sample_state()
+    passes = parts.step.context.size * parts.step.micro_batches
+    if names and passes > 1 and not parts.plan.config.train.per_rank_state:
+        raise ConfigError(
+            f"forward changes {list_names(names)} according to its samples, so {passes} passes "
+            "over parts of a batch give another result than one pass",
+            where=module.title,
+            setting=PER_RANK_STATE,
+            remedy=f"set {PER_RANK_STATE} = true to accept that; or update this state from "
+            "step.gather in a training_step",
+        )
+
+
+def _check_held_out(parts: Parts) -> None:
+    trained = list_units(parts.data.train.manifest.plan)
+    for split, reader in parts.data.held_out.items():
+        units = list_units(reader.manifest.plan)
+        differences = describe_other_units(units, trained, f"data.{split}", "data.train")
+        for finding in filter(None, (getattr(reader, "overlap", ""), *differences)):
+            raise ConfigError(
+                finding.partition("\n")[0],
+                setting="data.trust_held_out",
+                remedy=f"correct data.{split}, or set data.trust_held_out = true to use it anyway",
+            )
