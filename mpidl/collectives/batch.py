@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-class RankWeight:
+class AveragingWeight:
     """The factor of this rank's gradients in their average, which `mpidl.torch` provides.
 
     It is not 1 if a batch is split unevenly, and is 0 on a rank that has only a padding sample.
@@ -48,7 +48,7 @@ def all_gather_batch(tensor: Tensor, *, comm: Ranks) -> Tensor:
         >>> errors.grad.tolist()
         [0.5, 0.5]
     """
-    return _define_function().apply(tensor, comm, RankWeight.read())
+    return _define_function().apply(tensor, comm, AveragingWeight.read())
 
 
 @cache

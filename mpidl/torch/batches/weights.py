@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from mpidl.collectives.batch import RankWeight
+from mpidl.collectives.batch import AveragingWeight
 from mpidl.nn.torch.norm_calls import NormCallLog
 
 _AMBIGUOUS = (
@@ -184,4 +184,4 @@ class BatchWeights:
 
 
 batch_weights = BatchWeights()
-RankWeight.read = lambda: batch_weights.weight
+AveragingWeight.read = lambda: batch_weights.weight

@@ -6,7 +6,7 @@ import math
 from collections.abc import Container, Iterator
 from typing import Literal, NamedTuple
 
-from mpidl.torch.losses.terms import Factor, LossTerm, operation_of
+from mpidl.torch.losses.terms import TermFactor, LossTerm, operation_of
 
 # * "mean": has a known denominator, also as a sum that is divided by a count.
 # * "relative": a mean that is divided by a tensor.
@@ -136,7 +136,7 @@ class TermReader:
                     present,
                 )
         outer = [factor for factor in factors if not factor.is_inner]
-        if "size" in self._calls and Factor((self._ranks,), divides=False) in outer:
+        if "size" in self._calls and TermFactor((self._ranks,), divides=False) in outer:
             return "compensated", counts
         # A factor of the elements, as in `(0.5 * e).sum()`, is rarely a count.
         is_plain = all(
@@ -145,10 +145,10 @@ class TermReader:
         )
         return "sum" if is_plain else "scaled", counts
 
-    def _is_plain_inner(self, factor: Factor) -> bool:
+    def _is_plain_inner(self, factor: TermFactor) -> bool:
         return not (factor.divides and factor.values[0] % max(self._samples, 1) == 0)
 
-    def _is_count(self, factor: Factor, term: LossTerm) -> bool:
+    def _is_count(self, factor: TermFactor, term: LossTerm) -> bool:
         """Return whether a factor of a sum stands for this rank's number of samples or elements."""
         divisor = _divisor(factor)[0]
         if factor.is_tensor and (factor.divides or divisor > 1):
@@ -175,7 +175,7 @@ class TermReader:
             yield from (total, total * math.prod(term.shape) / max(weights.numel(), 1))
 
 
-def _divisor(factor: Factor) -> tuple[float, ...]:
+def _divisor(factor: TermFactor) -> tuple[float, ...]:
     """Return the values that a factor divides by."""
     return factor.values if factor.divides else tuple(1 / (value or 1) for value in factor.values)
 
@@ -201,13 +201,13 @@ def _is_close(first: float, second: float) -> bool:
     return math.isclose(first, second, rel_tol=1e-5, abs_tol=1e-4)
 
 
-def _is_integer(factor: Factor) -> bool:
+def _is_integer(factor: TermFactor) -> bool:
     return all(
         math.isfinite(value) and _is_close(value, round(value)) for value in _divisor(factor)
     )
 
 
-def _is_loss_scale(factor: Factor) -> bool:
+def _is_loss_scale(factor: TermFactor) -> bool:
     """Return whether a factor is like that of a `GradScaler`: a tensor with a power of two."""
     value = factor.values[0]
     return factor.is_tensor and not factor.divides and value > 1 and math.frexp(value)[0] == 0.5

@@ -38,7 +38,7 @@ _PARTS = ("Select", "Slice")
 _LOOKAHEAD = 8  # nodes below a reduction
 
 
-class Factor(NamedTuple):
+class TermFactor(NamedTuple):
     """A constant that multiplies or divides a term.
 
     Attributes:
@@ -53,7 +53,7 @@ class Factor(NamedTuple):
     is_inner: bool = False
 
 
-_LEARNED = Factor((math.pi,), divides=False)  # stands for a factor that has a gradient
+_LEARNED = TermFactor((math.pi,), divides=False)  # stands for a factor that has a gradient
 
 
 class TermPath(NamedTuple):
@@ -65,7 +65,7 @@ class TermPath(NamedTuple):
     """
 
     name: str = ""
-    factors: tuple[Factor, ...] = ()
+    factors: tuple[TermFactor, ...] = ()
     products: tuple[tuple[Node, int], ...] = ()
 
 
@@ -134,7 +134,7 @@ def find_terms(root: Node, samples: int) -> list[LossTerm]:
             node, samples
         ):
             if operation == "Mean" and operation_of(inputs_of(node)[0]) in ("Stack", "Cat"):
-                factor = Factor((math.prod(_input_shape(node)),), divides=True)
+                factor = TermFactor((math.prod(_input_shape(node)),), divides=True)
                 path = path._replace(factors=(*path.factors, factor))
             waiting += [(earlier, path) for earlier in reversed(inputs_of(node))]
         else:
@@ -177,10 +177,10 @@ def _constant_of(node: Node) -> Tensor | float | None:
     return saved_argument(node, "self") if operation_of(node) == "Mul" else None
 
 
-def _read_factor(constant: Tensor | float, operation: str, *, is_inner: bool = False) -> Factor:
+def _read_factor(constant: Tensor | float, operation: str, *, is_inner: bool = False) -> TermFactor:
     is_tensor = isinstance(constant, Tensor) and not is_python_number(constant)
     values = constant.reshape(-1).tolist() if isinstance(constant, Tensor) else [constant]
-    return Factor(tuple(float(abs(v)) for v in values), operation == "Div", is_tensor, is_inner)
+    return TermFactor(tuple(float(abs(v)) for v in values), operation == "Div", is_tensor, is_inner)
 
 
 def _input_shape(node: Node) -> tuple[int, ...]:
