@@ -84,7 +84,9 @@ class LossReview:
         reader = TermReader(terms, samples, dist.size(), batch_weights.calls)
         summary = LossSummary(samples, batch_weights.weight, tuple(map(reader.summarize, terms)))
         self._passes += 1
-        if self._penalties and is_check_due(self._passes):  # the first batch may have misled
+        is_mean = all(term.reduction == "mean" for term in terms)
+        # A batch of equal samples makes a term look like a penalty. For a plain mean, that is moot.
+        if self._penalties and is_check_due(self._passes) and (self._differed or not is_mean):
             self._penalties.clear()
             self._repeated = None
         scales = self._agree(summary, partial(_probe_terms, terms, samples, losses[0]))

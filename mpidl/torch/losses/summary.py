@@ -6,7 +6,7 @@ import math
 from collections.abc import Container, Iterator
 from typing import Literal, NamedTuple
 
-from mpidl.torch.losses.terms import TermFactor, LossTerm, operation_of
+from mpidl.torch.losses.terms import LossTerm, TermFactor, operation_of
 
 # * "mean": has a known denominator, also as a sum that is divided by a count.
 # * "relative": a mean that is divided by a tensor.
