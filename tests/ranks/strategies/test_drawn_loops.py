@@ -12,7 +12,7 @@ import mpidl
 from mpidl import fleet
 from mpidl.collectives import all_reduce
 from mpidl.comm import mpi
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, NumericsError
 from mpidl.nn import Activation, Dense, Dropout, Layer, LayerNorm, Model, MSELoss, Residual
 from mpidl.optim import SGD, clip_by_global_norm
 from mpidl.sync import STRATEGIES, AllReduce
@@ -210,16 +210,17 @@ def test_backward_returns_the_finished_sum_without_fleet(context):
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3)
-def test_replicas_that_differ_are_reported_and_never_mixed(context, tmp_path, capfd):
+def test_replicas_that_differ_are_reported_and_never_mixed(context, tmp_path):
     fleet.init()
     model = Model([Dense(2048)], (2048,), mpidl.create_ops("numpy"))
     with fleet.distributed_optimizer(SGD(model.parameters, model.ops), model) as optimizer:
         weight = model.parameters.value("dense1.weight")
         weight[...] = context.rank
-        file = optimizer.save(context.comm.bcast(tmp_path / "run"))
-        assert ("dense1.weight" in capfd.readouterr().err) == context.is_root
-        assert (weight == context.rank).all()
-        optimizer.resume(file)
+        folder = context.comm.bcast(tmp_path / "run")
+        with raises(NumericsError, where="dense1.weight"):
+            optimizer.save(folder)
+        weight[...] = 5
+        optimizer.resume(folder)
         assert not weight.any()
     with raises(ConfigError, match="closed"):
         optimizer.step(0.1, count=0)
