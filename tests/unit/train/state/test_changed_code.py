@@ -166,3 +166,14 @@ def test_corrected_code_resumes_and_both_versions_are_kept() -> None:
     record = newest().meta.origins[-1].environment["model.code"]
     assert before in record and newest().meta.config["model"]["code"] in record
     assert mpidl.Predictor(first).config.model.code == before
+
+
+@pytest.mark.ci
+def test_options_of_a_model_too_large_to_compare_need_consent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("mpidl.train.state.changes.MAX_COMPARED", 0)
+    steps = len(run(1, lr=0.1))
+    with pytest.raises(ConfigError, match="initial values"):
+        run(2, lr=0.2)
+    assert len(run(2, accept=True, lr=0.2)) == 2 * steps
