@@ -112,7 +112,8 @@ class Linearization:
             doutputs = _of_probabilities(task, self._logits, dy)
             if task.spec.meaning.returns_probabilities:
                 are_exclusive = isinstance(task, ClassTask)
-                doutputs = pull_gradient(doutputs, self._outputs, are_exclusive=are_exclusive)
+                pulled = pull_gradient(doutputs, self._outputs, are_exclusive=are_exclusive)
+                doutputs = np.asarray(pulled)
         else:
             doutputs = _of_values(task, dy)
         if self._log_slopes is not None:

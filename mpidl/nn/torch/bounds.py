@@ -47,7 +47,7 @@ class ConstantOperands(TorchFunctionMode):  # type: ignore[misc]
         result = func(*args, **(kwargs or {}))
         name = getattr(func, "__name__", "").strip("_").removeprefix("r").removeprefix("i")
         is_arithmetic = name in ("add", "sub", "mul", "div", "truediv")
-        if is_arithmetic and type(result) is Tensor and result.grad_fn is not None:
+        if is_arithmetic and isinstance(result, Tensor) and result.grad_fn is not None:
             result.grad_fn.metadata[_CONSTANT] = any(_is_constant(each, result) for each in args)
         return result
 
@@ -58,7 +58,7 @@ def _is_constant(operand: object, result: Tensor) -> bool:
     if operand.requires_grad:
         return False
     lacks_samples = operand.dim() < result.dim() or operand.shape[:1] < result.shape[:1]
-    return lacks_samples or operand.dtype == torch.bool
+    return bool(lacks_samples or operand.dtype == torch.bool)
 
 
 def find_bounds(outputs: Tensor) -> np.ndarray:
@@ -94,11 +94,11 @@ def _trace(node: Node | None, places: Places, size: int, depth: int) -> np.ndarr
     if name in _KEEPING_RANGE or name.startswith(_RESAMPLING):
         return follow(operands[0], _lose_places)
     if name in ("Sum", "Cumsum"):
-        return np.minimum(follow(operands[0], _lose_places), Bound.NONNEGATIVE)
+        return follow(operands[0], _lose_places).clip(max=Bound.NONNEGATIVE)
     if name in ("Cat", "Stack"):
         return _trace_parts(node, places, size, depth - 1)
     if name == "Neg" or (name in _ARITHMETIC and node.metadata.get(_CONSTANT)):
-        return np.minimum(follow(operands[0], places), Bound.SOME)
+        return follow(operands[0], places).clip(max=Bound.SOME)
     if name in ("Add", "Mul") and len(operands) == 2:
         weaker = np.minimum(*(follow(operand, places) for operand in operands))
         return np.where(weaker >= Bound.NONNEGATIVE, Bound.NONNEGATIVE, Bound.NONE)

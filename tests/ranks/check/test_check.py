@@ -122,7 +122,8 @@ def test_state_that_advances_per_micro_batch(check):
 
 @pytest.mark.ci
 def test_loss_that_is_not_a_mean(check):
-    findings = check(f"loss.name={MODELS}:root_entropy")
+    assert statuses(check(f"loss.name={MODELS}:root_entropy")) == EXACT
+    findings = check(f"loss.name={MODELS}:root_entropy", "train.loss_per_micro_batch=true")
     assert statuses(findings) == EXACT | {"pytorch": "failed"}
     assert findings["pytorch"].difference.quantity == "gradient"
     assert "mean" in findings["pytorch"].cause and not findings["pytorch"].settings

@@ -31,7 +31,7 @@ def configure(context, tmp_path):
     def build(name="Energy", collate="collate", model=None, **sections):
         data = dict.fromkeys(("train", "validation"), f"{JOBS}:Clouds")
         tree = {
-            "data": data | {"collate": f"{JOBS}:{collate}"},
+            "data": data | {"collate": f"{JOBS}:{collate}", "trust_held_out": True},
             "model": {"name": f"{JOBS}:{name}", **(model or {})},
             "train": {"epochs": 2, "global_batch": 8, "output": str(folder / "run")},
         }

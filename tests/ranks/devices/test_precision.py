@@ -28,7 +28,7 @@ pytestmark = [
 def configure(folder, model, **sections):
     data = f"{run_code.__file__}:Classes"
     tree = {
-        "data": {"train": data, "validation": data, "workers": 0},
+        "data": {"train": data, "validation": data, "workers": 0, "trust_held_out": True},
         "model": {"name": f"{run_code.__file__}:{model}"},
         "train": {"epochs": 1, "global_batch": 8, "output": str(folder / "run")},
     }

@@ -86,7 +86,7 @@ class GatheredPasses(ModelPasses):
         for index, pair in enumerate(pairs):
             backward = None  # frees the activations of the pass before
             outputs, backward = self._forward(_keep(pair) if count > 1 else pair, step, index)
-            if pair is not None and len(pair[1]):
+            if pair is not None and outputs is not None and len(pair[1]):
                 to_host = self.step.model.ops.to_host
                 parts.append((EncodedArray.of(to_host(outputs)), EncodedArray.of(to_host(pair[1]))))
         if count > 1:
@@ -177,5 +177,6 @@ def _keep(pair: MicroBatch | None) -> MicroBatch | None:
         return None
     inputs, targets = pair
     if isinstance(inputs, FieldBatch):
-        return FieldBatch({name: a.copy() for name, a in inputs.arrays.items()}), targets.copy()
+        copies = FieldBatch({name: array.copy() for name, array in inputs.arrays.items()})
+        return cast(Array, copies), targets.copy()
     return inputs.copy(), targets.copy()
