@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from mpidl.config import Config
@@ -19,8 +20,8 @@ from mpidl.nn import Model, Softmax
 from mpidl.nn.frozen import LOSS, TORCH
 from mpidl.nn.specs import ACTIVATION_BOUNDS, Bound
 from mpidl.task import FieldSpec, InputSpec, Task
+from mpidl.task.conventions import Conventions, TargetScaling
 from mpidl.task.regression import Regression
-from mpidl.task.spec import Conventions, TargetScaling
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
@@ -101,16 +102,25 @@ def apply_conventions(task: Task, conventions: Conventions) -> Task:
     """Return the task with these conventions. A value of `task.normalize` overrides them."""
     if getattr(task.options, "normalize", None) is not None:
         conventions = replace(conventions, target_scaling="standardized")
-    spec = task.spec.with_conventions(conventions)
+    spec = with_conventions(task.spec, conventions)
     if spec == task.spec:
         return task
     return task._copy_with_input_spec(spec)
 
 
+def with_conventions(spec: InputSpec, conventions: Conventions) -> InputSpec:
+    """Return a spec with these conventions, whose labels lose their scales if they must."""
+    labels = spec.target.fields
+    if conventions.target_scaling == "none":
+        labels = tuple(replace(f.unscaled(), center=f.center or f.mean) for f in labels)
+    stored = UNSET if conventions == Conventions() else conventions
+    return replace(spec, target=replace(spec.target, fields=labels), conventions=stored)
+
+
 def note_probabilities(spec: InputSpec, model: Model) -> InputSpec:
     """Return the spec of a model that a program saves, stating if it returns probabilities."""
     if _are_probabilities(find_prediction_bounds(model, spec), spec):
-        return spec.with_conventions(replace(spec.meaning, returns_probabilities=True))
+        return with_conventions(spec, replace(spec.meaning, returns_probabilities=True))
     return spec
 
 

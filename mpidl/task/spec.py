@@ -29,11 +29,11 @@ from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
 from mpidl.nn.module_interface import ModuleInterface, PackedOutputs, TargetForm
 from mpidl.nn.specs import Shape as Shape
+from mpidl.task.conventions import USUAL_CONVENTIONS, Conventions
 from mpidl.task.log_scale import FittedLog, LogScale, join_logs
 from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms, fill_forward, find_imputed
 
 Numbers = tuple[float, ...]
-TargetScaling = Literal["standardized", "network", "none"]
 OTHER_DATA = (
     "shard the files like the training data (mpidl shard FILES --like TRAINING_DATASET), or train "
     "a new model"
@@ -318,33 +318,6 @@ class StepData(msgspec.Struct, frozen=True):
         return all(f.columns or self.plan.column(n).kind == "number" for n, f in features.items())
 
 
-class Conventions(msgspec.Struct, frozen=True):
-    """How a run treats a user's module and loss. A new run chooses this, and then keeps it.
-
-    Attributes:
-        target_scaling: For a regression. "standardized" follows `task.normalize`. With "network",
-            only the network's outputs are standardized, and the loss gets them and the targets in
-            the data's units. With "none", the targets stay as they are stored.
-        returns_probabilities: Whether the model returns probabilities in place of logits.
-        has_tested_prediction: Whether the loss has shown that, of several outputs which fit the
-            label, the first predicts it.
-        skips_idle_outputs: Whether the parameters of an output that the loss ignores get no
-            gradient, instead of zeros.
-        seeded_generators: The module's own generators that are seeded for each micro-batch.
-        eval_parts: The submodules that stay in eval mode during training.
-    """
-
-    target_scaling: TargetScaling = "standardized"
-    returns_probabilities: bool = False
-    has_tested_prediction: bool = False
-    skips_idle_outputs: bool = False
-    seeded_generators: tuple[str, ...] = ()
-    eval_parts: tuple[str, ...] = ()
-
-
-USUAL_CONVENTIONS = Conventions()
-
-
 class InputSpec(msgspec.Struct, frozen=True, dict=True):
     """The inputs and targets that a trained model expects from a dataset.
 
@@ -393,18 +366,6 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     def meaning(self) -> Conventions:
         """The value of `conventions`, or the usual one."""
         return self.conventions or USUAL_CONVENTIONS
-
-    def with_conventions(self, conventions: Conventions) -> InputSpec:
-        """Return a copy with these conventions, whose labels lose their scales if they must."""
-        target = self.target
-        if conventions.target_scaling == "none":
-            labels = (
-                msgspec.structs.replace(field.unscaled(), center=field.center or field.mean)
-                for field in target.fields
-            )
-            target = msgspec.structs.replace(target, fields=tuple(labels))
-        stored = UNSET if conventions == USUAL_CONVENTIONS else conventions
-        return msgspec.structs.replace(self, target=target, conventions=stored)
 
     @property
     def packed(self) -> PackedOutputs | None:

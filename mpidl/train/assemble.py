@@ -257,8 +257,7 @@ def assemble_on(
     # Each part needs the one before: the model decides the micro-batches, the feed the number of
     # steps, and the strategy which parameters the optimizer of this rank holds.
     if has_step:
-        task, model = _build_custom_model(config, data, ops)
-        task = settle_conventions(config, task, model, data, saved.conventions)
+        task, model = _build_custom_model(config, data, ops, saved)
     else:
         task, model = _build_standard_model(config, data, division, ops, saved)
     run = _connect_model(config, model, division, context)
@@ -289,11 +288,9 @@ def assemble_on(
     optimizer = build_run_optimizer(config, model, strategy, context)
     pieces = StepPieces(data, task, feed, strategy, optimizer, options, observers)
     if has_step:
-        assembled = build_custom_step(config, pieces)
+        step, evaluator, rate, loss = build_custom_step(config, pieces)
     else:
-        assembled = build_standard_step(config, pieces, teacher, division)
-    step, evaluator, rate, custom_loss = assembled
-    step.dynamic.accepts_conflicts = bool(config.train.per_rank_state)
+        step, evaluator, rate, loss = build_standard_step(config, pieces, teacher, division)
     _track_python_state(step, evaluator, private is not None, config.checkpoint.ignore)
     with context.fail_together("building the optimizer"):
         ema = build_ema(config, step, evaluator)
@@ -310,7 +307,7 @@ def assemble_on(
         private=private,
         ema=ema,
         unsplit_reason=reason,
-        custom_loss=custom_loss,
+        custom_loss=loss,
     )
 
 
@@ -396,7 +393,9 @@ def open_data(
     return data, has_step
 
 
-def _build_custom_model(config: Config, data: DataSets, ops: Ops) -> tuple[Task, Model]:
+def _build_custom_model(
+    config: Config, data: DataSets, ops: Ops, saved: SavedChoices
+) -> tuple[Task, Model]:
     """Wrap a module that has its own `training_step`. Collective."""
     reader, context = data.train, data.context
     sharding = shard_modules(config, context)
@@ -413,7 +412,8 @@ def _build_custom_model(config: Config, data: DataSets, ops: Ops) -> tuple[Task,
             try_large_module(config, data, ops, layer)
 
         model = build_step_model(config.model, ops, config.train.precision, examine)
-        return config.task.create(describe_inputs(reader.manifest)), model
+        task = config.task.create(describe_inputs(reader.manifest))
+    return settle_conventions(config, task, model, data, saved.conventions), model
 
 
 def _build_standard_model(

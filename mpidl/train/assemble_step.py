@@ -122,6 +122,7 @@ def build_standard_step(
 
             parts = replace(parts, executor=QueuedModelExecutor)
         step = TrainingStep(*components, context, options, pieces.observers, _parts=parts)
+    step.dynamic.accepts_conflicts = bool(config.train.per_rank_state)
     step.shared.python.add_loss(chosen)
     return AssembledStep(step, evaluator, rate, chosen if chosen.is_own else None)
 
@@ -148,6 +149,7 @@ def build_custom_step(config: Config, pieces: StepPieces) -> AssembledStep:
     no_loss: Any = None
     components = (inputs.model, no_loss, pieces.strategy, pieces.optimizer)
     step = TrainingStep(*components, context, pieces.options, pieces.observers, _parts=parts)
+    step.dynamic.accepts_conflicts = bool(config.train.per_rank_state)
     if not config.train.loss_per_micro_batch:
         count = step.micro_batches * (1 if pieces.strategy.averages_locally else context.size)
         step.probe = SplitProbe(step_layer(inputs.model), source, config.train, position, count).run

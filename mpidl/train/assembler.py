@@ -30,7 +30,7 @@ from mpidl.modeling.matching import list_label_orders
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.task import InputSpec
-from mpidl.task.spec import Conventions
+from mpidl.task.conventions import Conventions
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs

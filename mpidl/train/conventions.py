@@ -15,8 +15,9 @@ from mpidl.modeling.inputs import read_learned_spec
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
 from mpidl.task import Task
+from mpidl.task.conventions import Conventions
 from mpidl.task.regression import Regression
-from mpidl.task.spec import CUSTOM, Conventions
+from mpidl.task.spec import CUSTOM
 from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.micro_batches import is_stored_instance
 
@@ -94,7 +95,7 @@ def _find_sampling_generators(
     if not list_generators(module.module):
         return ()
     if task.spec.task != CUSTOM:
-        return find_sampling_generators(module.disposable_passes())
+        return find_sampling_generators(module._blueprint.disposable_passes(module._trial))
     from mpidl.modeling.custom.batches import BatchSource
     from mpidl.nn.torch.step.layer import StepModule
     from mpidl.train.step.custom.evaluation import describe_run

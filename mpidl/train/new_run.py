@@ -28,7 +28,6 @@ def check_new_run(parts: Parts) -> None:
     """Reject the settings that leave the result open. Collective."""
     config = parts.plan.config
     with parts.data.context.fail_together("checking the settings"):
-        _check_directions(parts)
         _check_probabilities(parts)
         _check_module(parts)
         if not config.data.trust_held_out:
@@ -38,7 +37,8 @@ def check_new_run(parts: Parts) -> None:
             check_coupled_loss(config, parts.custom_loss, parts.step)
 
 
-def _check_directions(parts: Parts) -> None:
+def check_directions(parts: Parts) -> None:
+    """Reject a metric that selects something, if it is unknown whether larger is better."""
     config, task = parts.plan.config, parts.task
     selecting = {}
     if config.task.best != AUTO and parts.evaluator is not None:
@@ -53,6 +53,7 @@ def _check_directions(parts: Parts) -> None:
                 setting="task.maximize",
                 remedy=f'set task.maximize = ["{name}"] if larger is better, or else '
                 "task.maximize = []",
+                agreed=True,
             )
 
 
@@ -78,9 +79,9 @@ def _check_module(parts: Parts) -> None:
     if layer.kind != TORCH or parts.task.spec.task == CUSTOM:
         return
     module = cast("TorchModule", layer)
-    module.check_new_run()
+    module._blueprint.check_new_run()
     check_volume(parts.task, parts.model)
-    names = module.list_sample_state()
+    names = [name for name in module._blueprint.sample_state if name not in module.harmless]
     passes = parts.step.context.size * parts.step.micro_batches
     if names and passes > 1 and not parts.plan.config.train.per_rank_state:
         raise ConfigError(

@@ -34,7 +34,7 @@ from mpidl.parallel.samples import RankInGroup
 from mpidl.sync import RunInfo, Strategy, SynchronousStrategy
 from mpidl.train.assemble import Parts, assemble_on, open_data
 from mpidl.train.micro_batches import plan_micro_batches
-from mpidl.train.new_run import check_new_run
+from mpidl.train.new_run import check_directions, check_new_run
 from mpidl.train.state.kept_choices import (
     SavedChoices,
     follow_checkpoint,
@@ -181,6 +181,7 @@ def _check_start(config: Config, parts: Parts, context: Context) -> None:
         Restorer(config, context, parts, arrays, files).check(meta, datasets, str(path))
         return
     check_new_run(parts)
+    check_directions(parts)
     if config.model.weights and parts.model.parameters.count > MAX_WEIGHTS:
         logger.info("model.weights is too large to be loaded and checked on this node")
     elif config.model.weights:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 
@@ -18,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
-from mpidl.errors import FrozenWeightsError, MpidlError, ShapeError
+from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.nn.frozen import ModuleParameter
 from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.module_interface import TrialRequest
@@ -40,6 +39,7 @@ from mpidl.nn.torch.device import PRECISIONS, Seeding, device_of, follow_threads
 from mpidl.nn.torch.external import ExternalWeights
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.memory import trim_heap
+from mpidl.nn.torch.module_pass import ModulePass
 from mpidl.nn.torch.sharded.binding import ReadOnlyBinding, ShardedBinding
 from mpidl.nn.torch.state import BufferState, stored, stored_shape
 from mpidl.nn.torch.tensors import FLOAT, Arguments, from_numpy, to_array, to_tensor
@@ -49,7 +49,6 @@ from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.effects import find_eval_parts, keep_in_eval_mode
 from mpidl.nn.torch.tracking.factory import WIDE, flat_tensors, move_module
 from mpidl.nn.torch.tracking.own_generators import (
-    DisposablePasses,
     list_generators,
     seeding_generators,
 )
@@ -60,26 +59,6 @@ from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import Export, PythonState
 
 _NOTHING = nullcontext()
-
-
-@dataclass(eq=False)
-class ModulePass:
-    """The state of one forward pass of a PyTorch module, kept for its backward pass.
-
-    Attributes:
-        where: Names the module and the position in messages.
-        absent: This rank has no samples, and runs dummy samples to take part in collectives.
-        result: What the user's code returned.
-    """
-
-    seeding: Seeding
-    where: str
-    absent: bool = False
-    result: Any = None
-
-    def describe_batch(self) -> str:
-        """Return a phrase that names the batch's samples for an error message, or ""."""
-        return ""
 
 
 class TorchModule(Layer, PythonState):
@@ -509,21 +488,9 @@ class TorchModule(Layer, PythonState):
         with self._device.working():
             self._commit()
 
-    def disposable_passes(self) -> DisposablePasses:
-        """Return a context with another instance, for passes on made-up samples."""
-        return self._blueprint.disposable_passes(self._trial)
-
     def is_averaged(self, name: str) -> bool:
         buffer = self._state.buffers[name]
         return not buffer.is_integer and not buffer.is_rounded
-
-    def check_new_run(self) -> None:
-        """Raise `ConfigError` if the module would train another function than in plain PyTorch."""
-        self._blueprint.check_new_run()
-
-    def list_sample_state(self) -> list[str]:
-        """Return the state that the test passes have changed according to their samples."""
-        return [name for name in self._blueprint.sample_state if name not in self.harmless]
 
     def warnings(self, ranks: int) -> Iterator[str]:
         yield from self._blueprint.warnings()
@@ -552,21 +519,10 @@ class TorchModule(Layer, PythonState):
             self._run_forward(this, call, "the forward pass", train=train)
             y = self._to_array(this.result)
         if self.recalled is not None and self.arguments.needs_samples:
-            self._check_untried_output(x, y)
+            self._trial.check_untried_output(x, y, self.title)
         if this.absent:
             y = y[:0]
         return y, partial(self._propagate, this, inputs)
-
-    def _check_untried_output(self, x: Array, y: Array) -> None:
-        """Compare a batch's outputs with a shape that no test pass could confirm."""
-        trial = self._trial
-        if x.shape[1:] == trial.input.shape and y.shape[1:] != trial.output:
-            raise ShapeError(
-                f"the module must return samples of shape {trial.output} (channels last) for "
-                f"these inputs, got {y.shape[1:]}",
-                where=self.title,
-                remedy="use the code and the sample shapes of the run",
-            )
 
     def _propagate(self, this: ModulePass, inputs: Any, dy: Array) -> Array | None:
         """Run the backward pass from the gradient of the outputs."""

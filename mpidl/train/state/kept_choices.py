@@ -34,8 +34,9 @@ from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.defaults import as_option
 from mpidl.options import Positive
 from mpidl.task import InputSpec
+from mpidl.task.conventions import Conventions
 from mpidl.task.rounding import keep_saved_rounding
-from mpidl.task.spec import Conventions, Shape
+from mpidl.task.spec import Shape
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.usercode.code import is_code

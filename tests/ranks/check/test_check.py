@@ -122,7 +122,7 @@ def test_state_that_advances_per_micro_batch(check):
 
 @pytest.mark.ci
 def test_loss_that_is_not_a_mean(check):
-    assert statuses(check(f"loss.name={MODELS}:root_entropy")) == EXACT
+    assert statuses(check(f"loss.name={MODELS}:root_entropy")) == EXACT | {"pytorch": "passed"}
     findings = check(f"loss.name={MODELS}:root_entropy", "train.loss_per_micro_batch=true")
     assert statuses(findings) == EXACT | {"pytorch": "failed"}
     assert findings["pytorch"].difference.quantity == "gradient"

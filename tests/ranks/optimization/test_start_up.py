@@ -140,5 +140,7 @@ def test_resume_repeats_a_failed_evaluation(context, shared_path, sync):
 def test_a_module_whose_only_batch_norm_is_scripted_warns(context, shared_path, monkeypatch):
     warnings = []
     monkeypatch.setattr("mpidl.nn.torch.batch_norm.warn_once", warnings.append)
-    Job(context, shared_path, "Scripted", train={"micro_batches": 1, "per_rank_state": True}).train(steps=1)
+    Job(context, shared_path, "Scripted", train={"micro_batches": 1, "per_rank_state": True}).train(
+        steps=1
+    )
     assert ("TorchScript" in str(warnings)) == (context.size > 1)

@@ -9,7 +9,7 @@ import mpidl
 from mpidl import nn as layers
 from mpidl.errors import ConfigError
 from mpidl.nn.specs import Bound
-from mpidl.task.spec import Conventions
+from mpidl.task.conventions import Conventions
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 
 torch = pytest.importorskip("torch")

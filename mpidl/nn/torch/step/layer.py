@@ -23,7 +23,8 @@ from mpidl.nn.torch.device import PROCESSORS, Seeding
 from mpidl.nn.torch.lightning.adapter import Lookup, call_lightning
 from mpidl.nn.torch.lightning.classes import defines, is_lightning
 from mpidl.nn.torch.lightning.support import check_lightning, check_one_optimizer
-from mpidl.nn.torch.module import ModulePass, TorchModule
+from mpidl.nn.torch.module import TorchModule
+from mpidl.nn.torch.module_pass import ModulePass
 from mpidl.nn.torch.optim import read_optimizers
 from mpidl.nn.torch.step.terms import describe_samples, move_batch, parse_result, step_error
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
@@ -201,7 +202,7 @@ class StepModule(TorchModule):
     def disposable_steps(
         self, take: Callable[[Any], Any], samples: int, context: step.StepContext
     ) -> Iterator[tuple[torch.nn.Module, Callable[[int], object]]]:
-        """Implement `disposable_passes` with the arguments of `find_advancing`."""
+        """Return `DisposablePasses` of `training_step`; see `find_advancing` for the arguments."""
 
         def run(size: int) -> object:
             indices: Any = np.arange(size) % samples

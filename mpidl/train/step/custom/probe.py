@@ -23,6 +23,7 @@ from mpidl.step import StepContext
 from mpidl.usercode.code import explain
 
 MAX_SAMPLES = 12
+BATCHES = 3
 PARAMETERS = 4  # the last ones, whose gradients take little of a backward pass
 TOLERANCES = {"float64": 1e-5, "float32": 1e-3}  # relative
 MIXED_TOLERANCE = 0.05
@@ -31,7 +32,7 @@ MIXED_TOLERANCE = 0.05
 class SplitProbe:
     """Checks that the loss of `training_step` does not depend on the split into micro-batches.
 
-    It compares the loss of a small batch with the combined loss of two parts of that batch, in
+    It compares the loss of a few small batches with the combined loss of two parts of each, in
     evaluation mode. It passes if `training_step` calls `step.gather` or fails, or if it
     or the collate function draws random numbers.
 
@@ -78,24 +79,24 @@ class SplitProbe:
                     raise ConfigError(what, where=layer.title, setting=SETTING, remedy=_REMEDY)
 
     def _depends_on_split(self, size: int) -> bool:
-        indices = np.linspace(0, len(self._source) - 1, size).astype(np.int64)
+        # One batch may lack masked values, or give both of its parts the same mean.
+        spread = np.linspace(0, len(self._source) - 1, size).astype(np.int64)
+        batches = ((spread + shift) % len(self._source) for shift in range(BATCHES))
+        return any(map(self._differs_in_parts, batches))
+
+    def _differs_in_parts(self, indices: np.ndarray) -> bool:
         trained = [p for p in self._layer.module.parameters() if p.requires_grad]
-        # One split may give both parts the same share of masked values, or the same mean.
-        splits = (np.split(indices, [-(-size // 3)]), (indices[::2], indices[1::2]))
-        differences = (
-            find_split_difference(
-                self._evaluate,
-                (indices, 0),
-                [(part, 0) for part in parts],
-                TOLERANCES.get(self._train.precision, MIXED_TOLERANCE),
-                leaves=[] if self._layer.parameters.gathers_in_passes else trained[-PARAMETERS:],
-                # Both reseed the step and the collate function. Only the first also changes random
-                # transforms, and only the second changes a loss that depends on the order.
-                repeats=[(indices, 1), (indices[::-1].copy(), 0)],
-            )
-            for parts in splits
+        difference = find_split_difference(
+            self._evaluate,
+            (indices, 0),
+            [(part, 0) for part in np.split(indices, [-(-len(indices) // 3)])],
+            TOLERANCES.get(self._train.precision, MIXED_TOLERANCE),
+            leaves=[] if self._layer.parameters.gathers_in_passes else trained[-PARAMETERS:],
+            # Both reseed the step and the collate function. Only the first also changes random
+            # transforms, and only the second changes a loss that depends on the order.
+            repeats=[(indices, 1), (indices[::-1].copy(), 0)],
         )
-        return any(differences)
+        return bool(difference)
 
     def _evaluate(self, parts: Sequence[tuple[Any, int]]) -> Iterator[list[tuple[Any, float]]]:
         """Yield the terms of the loss for each pair of sample indices and a seed."""

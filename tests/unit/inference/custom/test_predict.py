@@ -49,7 +49,7 @@ def assert_plain_outputs(energy, forces, split="test"):
 
 @pytest.mark.ci
 def test_forward_with_concatenated_outputs_and_evaluation_with_an_average(command):
-    command("train run.toml --set optim.ema=0.5 --set task.best=forces")
+    command("train run.toml --set optim.ema=0.5 --set task.best=forces --set task.maximize=[]")
     run = mpidl.load("run")
     best = int(np.argmin(run.metrics["forces"]))
     figures = {name: run.metrics[name][best] for name in ("loss", "forces", "samples")}
