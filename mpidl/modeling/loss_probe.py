@@ -14,10 +14,9 @@ from mpidl.config import LossConfig
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError
 from mpidl.modeling.build import build_chosen_loss, try_loss
-from mpidl.modeling.conventions import with_conventions
 from mpidl.modeling.prediction import list_predictions
 from mpidl.nn import Model
-from mpidl.task.conventions import Conventions, TargetScaling
+from mpidl.task.conventions import TargetScaling
 from mpidl.task.regression import Regression
 
 if TYPE_CHECKING:
@@ -72,7 +71,7 @@ def _make_probe(
     samples: Arrays | None,
 ) -> _LossProbe | None:
     """Return None if the loss fails on the stored targets."""
-    raw = task._copy_with_input_spec(with_conventions(task.spec, Conventions("none")))
+    raw = Regression(Regression.Options(normalize=False), task.spec)
     raw.dtype = model.parameters.dtype
     loss = cast("TorchLoss", build_chosen_loss(config, raw, model.ops))
     loss.prefers_stored_form = True

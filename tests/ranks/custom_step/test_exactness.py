@@ -71,10 +71,13 @@ def test_functional_batch_norm(train):
 
 
 @pytest.mark.parametrize("module", ["Unweighted", "Weighted", "Forces", "Contrastive", "Random"])
-def test_only_a_loss_that_depends_on_the_split_gets_a_warning(train, context, capfd, module):
-    train(module, train={"global_batch": 16, "max_steps": 1}, data={"validation": None})
-    is_expected = module == "Unweighted" and context.is_root
-    assert ("(sum, count)" in capfd.readouterr().err) == is_expected
+def test_only_a_loss_that_depends_on_the_split_stops(train, module):
+    settings = {"global_batch": 16, "max_steps": 1, "micro_batches": 2}
+    if module == "Unweighted":
+        with pytest.raises(ConfigError, match="sum, count"):
+            train(module, train=settings, data={"validation": None})
+        settings["loss_per_micro_batch"] = True
+    assert train(module, "accepted", train=settings, data={"validation": None}).result.steps == 1
 
 
 @pytest.mark.parametrize("strategy", ["local_sgd", "hogwild"])

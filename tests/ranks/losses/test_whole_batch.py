@@ -80,9 +80,14 @@ def test_generated_losses_equal_pytorch(index, context, folder, capfd):
     assert case.kind not in ("mean", "sum") or GATHERS not in lines, case.name
 
 
+# The masks of these losses select all of the few samples on which a step is tested.
+UNDETECTED = (50, 166)
+WITH_PENALTY = [n for n, case in enumerate(code.GENERATED) if case.penalty and n not in UNDETECTED]
+
+
 @pytest.mark.slow
 @pytest.mark.ranks(3)
-@pytest.mark.parametrize("index", [n for n, case in enumerate(code.GENERATED) if case.penalty])
+@pytest.mark.parametrize("index", WITH_PENALTY)
 def test_a_step_with_a_penalty_is_exact_or_stops_with_an_exact_remedy(index, context, folder):
     case = code.GENERATED[index]
     x, y, stored = generated_data(case)

@@ -16,6 +16,7 @@ from mpidl.log import logger
 from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.forward import GatherPending
 from mpidl.modeling.custom_loss import PER_MICRO_BATCH as SETTING
+from mpidl.nn.torch.batch_norm import BatchNormCalls
 from mpidl.nn.torch.step.layer import TRAINING, StepModule
 from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import parse_result
@@ -33,8 +34,8 @@ class SplitProbe:
     """Checks that the loss of `training_step` does not depend on the split into micro-batches.
 
     It compares the loss of a few small batches with the combined loss of two parts of each, in
-    evaluation mode. It passes if `training_step` calls `step.gather` or fails, or if it
-    or the collate function draws random numbers.
+    evaluation mode. It passes if `training_step` calls `step.gather`, uses batch statistics or
+    fails, or if it or the collate function draws random numbers.
 
     Args:
         parts: The number of micro-batches whose gradients enter one update.
@@ -67,7 +68,10 @@ class SplitProbe:
                 restore, is_dependent = layer.save_state(), False
                 layer.is_eager = True
                 try:
-                    is_dependent = self._depends_on_split(size)
+                    with BatchNormCalls() as norms:
+                        is_dependent = self._depends_on_split(size)
+                    # Here they saw only a part of a batch, but a step synchronizes them.
+                    is_dependent = is_dependent and not norms.count
                 except GatherPending:
                     pass
                 except Exception as error:
