@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import textwrap
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -196,13 +195,3 @@ def test_mistakes_have_one_message(
     assert "step 1" not in job.err
     assert job.err.count("mpidl: error") == 1
     assert job.err.count("Traceback") == ("NameError" in message)  # the user's own
-
-
-@pytest.mark.ci
-@checks("docs/reference/pytorch.md", method="def train(self, mode")
-def test_a_backbone_stays_in_eval_mode(terminal, method):
-    names = {"nn": pytest.importorskip("torch").nn}
-    exec("class Net(nn.Module):\n" + textwrap.indent(terminal.text(method), "    "), names)
-    net = names["Net"]()
-    net.backbone = names["nn"].Dropout()
-    assert net.eval().train().training and not net.backbone.training

@@ -19,11 +19,12 @@ pytestmark = [
     pytest.mark.slow,
 ]
 EXACT = ["Forces", "Chained", "make_job", "Contrastive", "Ignoring"]
+SPLIT = {"micro_batches": 4}  # gives the same bits on 1, 2 and 4 ranks
 
 
 def check_against_one_rank(run, context, folder, module):
     def check():
-        run.check_same_bits(runs.Run(context.alone(), folder, module, "alone"))
+        run.check_same_bits(runs.Run(context.alone(), folder, module, "alone", train=SPLIT))
 
     if context.size in (2, 4) and not mock_torch.mode:  # NCCL sums in another order
         context.on_root(check, "training on one rank")
@@ -32,7 +33,7 @@ def check_against_one_rank(run, context, folder, module):
 @pytest.mark.ci("Forces", "Chained")
 @pytest.mark.parametrize("module", EXACT)
 def test_equals_the_whole_batch_and_one_rank(train, context, folder, module):
-    run = train(module)
+    run = train(module, train=SPLIT)
     run.check_against_pytorch()
     check_against_one_rank(run, context, folder, module)
 
@@ -90,9 +91,9 @@ def test_strategies_without_a_global_batch(train, strategy):
 
 
 def test_random_numbers_depend_on_neither_ranks_nor_resuming(train, context, folder):
-    run = train("Random")
+    run = train("Random", train=SPLIT)
     check_against_one_rank(run, context, folder, "Random")
-    train("Random", "cut", train={"max_steps": 4})
+    train("Random", "cut", train=SPLIT | {"max_steps": 4})
     run.check_same_bits(train("Random", "cut", resume=True))
 
 

@@ -66,7 +66,7 @@ def test_mask_without_a_sample_axis_is_not_shown_as_passed(command, capsys):
 
 
 @pytest.mark.parametrize(
-    ("loss", "setting", "warns"),
+    ("loss", "setting", "stops"),
     [
         ("contrastive", "data.train_args.noise=0.1", True),
         ("neighbors", "data.train_args.noise=0.0", True),
@@ -76,6 +76,6 @@ def test_mask_without_a_sample_axis_is_not_shown_as_passed(command, capsys):
     ],
     ids=["random transform", "order", "mean", "random step", "random collation"],
 )
-def test_run_warns_only_of_a_loss_that_depends_on_the_split(command, capsys, loss, setting, warns):
-    assert command("train", loss, f"--set={setting}") == 0
-    assert ("a mean" in capsys.readouterr().err) == warns
+def test_only_a_loss_that_depends_on_the_split_stops_a_run(command, capsys, loss, setting, stops):
+    assert command("train", loss, f"--set={setting}") == stops
+    assert ("a mean" in capsys.readouterr().err) == stops
