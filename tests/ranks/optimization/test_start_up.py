@@ -142,4 +142,5 @@ def test_resume_repeats_a_failed_evaluation(context, shared_path, sync):
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_module_whose_only_batch_norm_is_scripted_is_rejected(context, shared_path):
     with pytest.raises(MpidlError, match="TorchScript") if context.size > 1 else nullcontext():
-        Job(context, shared_path, "Scripted", train={"micro_batches": 1}).train(steps=1)
+        train = {"micro_batches": 1, "per_rank_state": True}
+        Job(context, shared_path, "Scripted", train=train).train(steps=1)
