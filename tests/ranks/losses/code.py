@@ -47,6 +47,8 @@ class Net(nn.Module):
     def forward(self, x):
         if self.kind == "failing" and x.max() > 50:
             raise ValueError("an outlier")
+        if self.kind == "actnorm" and self.training:
+            self.first.bias.data -= self.first(x).detach().mean(0)
         if self.kind == "counter":
             self.calls += self.training
         return self.last(self.norm(self.first(x)).tanh())

@@ -220,3 +220,46 @@ def test_only_the_generators_of_samples_differ_between_ranks(name, context, fold
     draws = np.concatenate([np.loadtxt(path)[-2:] for path in folder.glob("*.txt")])
     assert len(np.unique(draws[:, 0])) == 2 and len(np.unique(draws[:, 1:])) == 42
     assert "warning" not in lines + capfd.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("route", ["allreduce", "accumulated", "zero 3 accumulated"])
+def test_a_built_in_model_gets_the_loss_of_the_whole_batch(route, context, folder):
+    x, y = make_data()
+    data = store(folder / "data", context, {"x": x.numpy(), "label": y.numpy()})
+    sections = {"data": {"train": data}, "model": {"name": "mlp", "hidden": [5]}, "optim": SGD}
+    sections["loss"] = {"name": f"{code.__name__}:rmse"}
+    batch = {"global_batch": len(x), "epochs": 2}
+    split = ROUTES[route] | {"train": batch | ROUTES[route].get("train", {})}
+    actual = read_checkpoint(train(folder / "run", context, **sections, **split))
+    if context.is_root:
+        expected = read_checkpoint(
+            train(folder / "alone", context.alone(), train=batch, **sections)
+        )
+        np.testing.assert_allclose(
+            *(c.buffers["parameters"] for c in (actual, expected)), atol=1e-5
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+def test_ranks_that_update_alone_join_only_their_micro_batches(context, folder):
+    sections = {"model": {"name": "Net"}, "loss": {"name": "rmse"}}
+    sections["sync"] = {"strategy": "local_sgd", "recipe": False, "by_node": False}
+    whole, split = (
+        run(folder, context, *make_data(16), name=str(n), train={"micro_batches": n}, **sections)
+        for n in (2, 8)
+    )
+    assert GATHERS in split[1] and GATHERS not in whole[1]
+    np.testing.assert_allclose(split[0], whole[0], atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+def test_a_parameter_that_each_rank_changes_stops_the_run(context, folder):
+    model = {"name": "Net", "kind": "actnorm"}
+    with pytest.raises(ConfigError) as raised:
+        run(folder, context, *make_data(), model=model)
+    assert raised.value.setting == "train.per_rank_state"
+    run(folder, context, *make_data(), name="again", model=model, train={"per_rank_state": True})
