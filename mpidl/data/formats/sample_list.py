@@ -17,7 +17,6 @@ from mpidl.data.schema.plan import ColumnPlan, ReadingPlan, SeriesPlan
 from mpidl.data.sources.source import Roles, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError, nearest
-from mpidl.registry import NoOptions
 
 
 def is_sample_list(path: Path) -> bool:
@@ -40,7 +39,7 @@ class SampleList:
         if CsvImporter.accepts(paths[0]):
             file = CsvImporter.table(paths, Roles(), CsvImporter.Options(header=True), None)
         else:
-            file = ParquetImporter.table(paths, Roles(), NoOptions(), None)
+            file = ParquetImporter.table(paths, Roles(), ParquetImporter.Options(), None)
         self._file = file.renamed([roles.plan.names.get(name, name) for name in file.names])
         self.names = self._file.names
         self.notes = list(self._file.notes)

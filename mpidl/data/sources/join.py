@@ -131,8 +131,8 @@ class Join:
         if not combine_keys([key.codes for key in keys]).is_unique and self._has_two_lists:
             files = self._compare_files()
             sides = zip(files.codes, (self.inputs, self.labels), strict=True)
-            repeated = (np.repeat(codes, side.rows) for codes, side in sides)
-            keys = [*keys, SharedColumn(FILE_NAMES, *repeated)]
+            ours, theirs = (np.repeat(codes, side.rows) for codes, side in sides)
+            keys = [*keys, SharedColumn(FILE_NAMES, ours, theirs)]
         return self._join(keys, keys)
 
     def _reject_reset_index(self, key: SharedColumn) -> None:
@@ -208,8 +208,9 @@ class Join:
         if has_matches and self.skips_unmatched is not None:
             remedies.insert(0, f"to keep only the matches, add {SKIP_UNMATCHED}")
         for key in keys:
-            if key.inputs.shape == key.labels.shape and {key.inputs.dtype.kind} == {"M"}:
-                leads = np.unique(key.labels - key.inputs) if key.labels.dtype.kind == "M" else ()
+            are_times = key.inputs.dtype.kind == key.labels.dtype.kind == "M"
+            if are_times and key.inputs.shape == key.labels.shape:
+                leads = np.unique(key.labels - key.inputs)
                 if len(leads) == 1 and leads[0]:
                     lead = abs(leads[0]).astype("m8[us]").item()
                     what += f". Each label is {lead} from its input, as in a forecast"
@@ -235,8 +236,8 @@ class Join:
         return min(len(self.inputs.files), len(self.labels.files)) > 1
 
     def _compare_files(self) -> SharedColumn:
-        sides = self.inputs, self.labels
-        return SharedColumn(FILE_NAMES, *(np.array(side.files, object) for side in sides))
+        ours, theirs = (np.array(side.files, object) for side in (self.inputs, self.labels))
+        return SharedColumn(FILE_NAMES, ours, theirs)
 
     def _pair_files(self) -> RowPairs:
         """Pair the files by their names, and their rows by position."""

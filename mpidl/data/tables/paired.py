@@ -74,8 +74,11 @@ class PairedTable(StoredTable):
         shared = _match_columns(inputs, labels)
         undropped = _undrop(roles, {*shared, *shared.values()})
         self._labels = UnitedTable(labels, replace(undropped, features=()), is_paired=True)
-        self._inputs = inputs[0][1]
-        if len(inputs) > 1 or not isinstance(self._inputs, StoredTable):
+        first = inputs[0][1]
+        self._inputs: StoredTable
+        if len(inputs) == 1 and isinstance(first, StoredTable):
+            self._inputs = first
+        else:
             self._inputs = UnitedTable(inputs, replace(undropped, labels=()), is_paired=True)
         self.paths = self._inputs.paths or [inputs[0][0]]
         named = self._find_named_labels(roles)

@@ -341,8 +341,10 @@ def _units(column: Column) -> list[str]:
     may_scale = all(are_letters) and all(len(unit) == 2 for unit in written)
     is_unit = len(units) == 1 and (specified.kind == "number" or units[0] == unit_in(column.name))
     if not specified.why and any(unit[0].isnumeric() for unit in units):
-        remedy = _either("write it with decimal digits", _add(column.otherwise(is_suggested=True)))
-        raise column.cell_error("written", "which is not a valid number", remedy)
+        otherwise = _add(column.otherwise(is_suggested=True))
+        raise column.cell_error(
+            "written", "which is not a valid number", _either("write it in decimals", otherwise)
+        )
     has_one_letter = may_scale and len(profile.units) == len(units) == 1 and not profile.plain
     if has_one_letter and not (is_scaled or is_unit):
         unit = column.suggest("number") + " if it is a unit"
