@@ -94,7 +94,7 @@ class Simulation:
         options |= {"direct": self.is_direct, **changes}
         with self.small_limits(), ShardWriter(folder, **options) as writer:
             writer.describe(axes={"u": ("variable", "y", "x")}, others="number")
-            saved = writer.resume()
+            saved = next(iter(writer.resume(all_ranks=True)), {})  # all ranks share the generator
             rng.bit_generator.state = saved.get("generator", rng.bit_generator.state)
             for step in range(saved.get("step", 0), self.steps):
                 self.append(writer, self.draw_step(rng, step), step, context)

@@ -188,7 +188,7 @@ def test_paddle_is_connected_once_and_its_flags_are_checked_again(monkeypatch):
         attach_paddle=lambda context, build: attached.append((context.rank, build)),
         require_dynamic_graph=lambda: None,
         DataParallel=Wrapped,
-        paddle_backward=SimpleNamespace(add_optimizer=optimizers.append),
+        paddle_backward=SimpleNamespace(add_optimizer=lambda it, _: optimizers.append(it)),
     )
     for name in ("parallel", "backward"):
         monkeypatch.setitem(sys.modules, f"mpidl.distributed.paddle.{name}", stub)

@@ -50,10 +50,15 @@ def test_each_layer_accumulates_and_preserves(name, rng):
     model.runtime.sample_weight = 0.0
     x = rng.normal(size=(3, *shape))
     dy = rng.normal(size=(3, *model.output_shape)).astype(np.float32)
-    dx = model.forward(x, train=True)[1](dy.copy()).copy()
+
+    def run_pass(**mode):
+        model.runtime.key = 0, 0, 0  # the same dropout masks
+        return model.forward(x, train=True)[1](dy, **mode)
+
+    dx = run_pass()
     once = model.parameters.gradients.copy()
-    model.forward(x, train=True)[1](dy.copy(), accumulate=True)
-    alone = model.forward(x, train=True)[1](dy.copy(), parameter_gradients=False)
+    run_pass(accumulate=True)
+    alone = run_pass(parameter_gradients=False)
     np.testing.assert_allclose(alone, dx, atol=1e-5)
     np.testing.assert_allclose(model.parameters.gradients, 2 * once, atol=1e-4)
 

@@ -84,7 +84,7 @@ def test_an_option_that_cannot_apply(shell, option):
 
 
 def test_an_existing_output_is_reported_before_the_function_runs(shell):
-    Path("data").mkdir()
+    Path("data/earlier").mkdir(parents=True)
     assert "exists already" in shard(shell, "raise ValueError", fails=True)
 
 

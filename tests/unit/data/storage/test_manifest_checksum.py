@@ -53,9 +53,9 @@ def folder(tmp_path):
 
 @pytest.fixture
 def run(capfd):
-    def run(*words):
+    def run(*words, status=0):
         capfd.readouterr()
-        assert main([*map(str, words)]) == 0
+        assert main([*map(str, words)]) == status
         return capfd.readouterr()
 
     return run
@@ -220,14 +220,14 @@ class TestArchiving:
     def test_seal_reports_a_damaged_shard(self, folder, run, names_files):
         shard = damage_shard(folder)
         paths = sorted(folder.iterdir()) if names_files else [folder]
-        output = run("seal", *paths, "--for", "alice", "--json")
+        output = run("seal", *paths, "--for", "alice", "--json", status=1)
         assert json.loads(output.out)["damaged"] == [shard] and shard in output.err
         assert "not compared" in run("sign", folder, "--identity", "key.pem").err
         assert run("verify", folder, "--trusted", "key.pub").out.startswith("signature intact")
 
     def test_verify_does_not_call_a_changed_manifest_intact(self, folder, run):
         edit_manifest(folder)
-        assert "manifest.json" in run("sign", folder, "--identity", "key.pem").err
+        assert "manifest.json" in run("sign", folder, "--identity", "key.pem", status=1).err
         assert main(["verify", str(folder), "--trusted", "key.pub"]) == 1
 
     def test_the_checks_survive_encryption(self, tmp_path, run):
