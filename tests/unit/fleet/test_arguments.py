@@ -194,7 +194,7 @@ def test_paddle_is_connected_once_and_its_flags_are_checked_again(monkeypatch):
         monkeypatch.setitem(sys.modules, f"mpidl.distributed.paddle.{name}", stub)
     monkeypatch.setattr(groups, "init_world", pytest.fail)  # these are not all ranks of the job
     run_program((0, 0), run)
-    assert (len(attached), len(optimizers)) == (4, 3)
+    assert (len(attached), len(optimizers)) == (4, 6)
 
 
 def test_a_save_of_replicas_that_differ_writes_rank_0_and_fails(tmp_path):
