@@ -17,8 +17,8 @@ from mpidl.cluster.schedulers.base import TRY_LATER, JobState, NoAnswerError, Sc
 from mpidl.cluster.submit import submit_script
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault import flight
+from mpidl.files.masking import hide_secrets
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.storage.masking import hide_secrets
 
 TAIL = 1 << 16  # bytes at the end of a log or of metrics
 ERROR = re.compile(r"mpidl: error[^:]*: (.*)")

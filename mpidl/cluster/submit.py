@@ -44,12 +44,12 @@ from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, MpidlError, PlatformError
 from mpidl.fault.injection import parse
 from mpidl.files import read_toml
+from mpidl.files.masking import hide_secrets
 from mpidl.files.paths import expand_settings
 from mpidl.launch.identity import note_submitted_code
 from mpidl.launch.settings import RUNS
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
-from mpidl.storage.masking import hide_secrets
 from mpidl.storage.settings import check_job_lifetime, site_security
 
 STATE = ".jobs"  # in the run directory, since the nodes may be unable to write to the home

@@ -19,6 +19,7 @@ from mpidl.environment import job_id, restart_count
 from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.files import write_atomically
 from mpidl.files.decoding import decode_json
+from mpidl.files.masking import hide_secrets
 from mpidl.files.outages import (
     ignoring_all_but_outages,
     try_twice,
@@ -27,7 +28,6 @@ from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
-from mpidl.storage.masking import hide_secrets
 from mpidl.usercode.execution import find_module
 from mpidl.usercode.imports import find_imports
 

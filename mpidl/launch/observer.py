@@ -31,6 +31,7 @@ from mpidl.fault.flight import NodeSlot
 from mpidl.fault.recorder import Recorder
 from mpidl.files import remove_tree, sharedfs, write_file
 from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.files.masking import hide_secrets
 from mpidl.files.outages import (
     has_waited_since,
     ignoring_outages,
@@ -47,7 +48,6 @@ from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.observe.metrics import MetricsLog
 from mpidl.observe.verification import add_repeated_steps, store_finding, update_verification
-from mpidl.storage.masking import hide_secrets
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

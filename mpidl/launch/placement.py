@@ -26,6 +26,7 @@ from mpidl.errors import (
 )
 from mpidl.fault.flight import NodeSlot
 from mpidl.files.decoding import decode_json
+from mpidl.files.masking import hide_secrets
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.files.runs import lock_checkpoints
@@ -38,7 +39,6 @@ from mpidl.launch.supervisor.request import SupervisedRank
 from mpidl.log import logger
 from mpidl.patches.imports import after_import
 from mpidl.patches.store import keep_store_local
-from mpidl.storage.masking import hide_secrets
 
 
 class JobPlan(msgspec.Struct, frozen=True):

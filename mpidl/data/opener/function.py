@@ -19,9 +19,9 @@ from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.schema.plan import OpenerPlan
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.files import read_value
+from mpidl.files.masking import hide_credentials, is_masked
 from mpidl.log import logger
 from mpidl.storage import SealFor, is_sealed, write_output
-from mpidl.storage.masking import hide_credentials, is_hidden
 from mpidl.usercode.allowed import find_approved_use, read_named, record_use
 from mpidl.usercode.code import Code
 from mpidl.usercode.copies import LARGEST_COPY
@@ -233,7 +233,7 @@ def _takes(function: Callable[..., object], key: str) -> bool:
 
 def _check_parameters(opener: Opener) -> None:
     for key, text in opener.arguments.items():
-        if is_hidden(text):
+        if is_masked(text):
             what = f"{opener.describe()} needs the credential '{key}', which is never stored"
             raise ConfigError(what, option="--arg", remedy=f"add --arg {key}=VALUE")
     try:

@@ -97,7 +97,7 @@ class RowPairs(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Join:
+class RowJoin:
     """Finds the label of each input.
 
     Attributes:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.join import Join, JoinSide, RowPairs, SharedColumn
+from mpidl.data.sources.join import JoinSide, RowJoin, RowPairs, SharedColumn
 from mpidl.data.sources.layout.places import is_run_name
 from mpidl.data.sources.source import Roles, name_files
 from mpidl.data.tables.arrays import to_arrow, to_numpy
@@ -84,7 +84,7 @@ class PairedTable(StoredTable):
         named = self._find_named_labels(roles)
         columns = self._compare_columns({n: o for n, o in shared.items() if n not in named}, roles)
         sides = _describe_side(self._inputs, self.paths), _describe_side(self._labels)
-        pairs = Join(*sides, roles.by_position, roles.skips_unmatched).pair([*columns.values()])
+        pairs = RowJoin(*sides, roles.by_position, roles.skips_unmatched).pair([*columns.values()])
         pairs = self._without_empty_rows(pairs) if not shared else pairs
         self._rows, self._label_rows = pairs.inputs, pairs.labels
         copies = [

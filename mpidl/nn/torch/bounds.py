@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from mpidl.nn.specs import ACTIVATION_BOUNDS, Bound
 from mpidl.nn.torch.tensors import to_channels_last
+from mpidl.patches import private
 
 MAX_DEPTH = 16  # operations between the activation and the outputs
 _CONSTANT = "mpidl constant operand"  # key in the metadata of an autograd node
@@ -102,7 +103,7 @@ def _trace(node: Node | None, places: Places, size: int, depth: int) -> np.ndarr
     if name in ("Add", "Mul") and len(operands) == 2:
         weaker = np.minimum(*(follow(operand, places) for operand in operands))
         return np.where(weaker >= Bound.NONNEGATIVE, Bound.NONNEGATIVE, Bound.NONE)
-    if name == "Pow" and getattr(node, "_saved_exponent", None) in (2, 4):
+    if name == "Pow" and private.saved_argument(node, "exponent") in (2, 4):
         return np.array([Bound.NONNEGATIVE])
     return np.array([ACTIVATION_BOUNDS.get(name, Bound.NONE)])
 

@@ -8,7 +8,7 @@ from torch.nn.functional import mse_loss
 
 from mpidl import step
 
-NORMALIZED = "norm", "large", "restless"
+NORMALIZED = "norm", "large norm", "restless"
 
 
 class Net(nn.Module):
@@ -22,7 +22,7 @@ class Net(nn.Module):
         self.shifts = count() if kind == "restless" else None
 
     def forward(self, x):
-        if self.kind == "large" and self.training and len(x) > 2:
+        if self.kind.startswith("large") and self.training and len(x) > 2:
             raise torch.cuda.OutOfMemoryError
         hidden = self.body(x)
         if self.kind == "restless" and self.training:

@@ -96,6 +96,11 @@ def test_falls_back_to_four_without_memory(context, shared_path, module):
     )
 
 
+def test_batch_norm_is_not_split_for_lack_of_memory(context, shared_path):
+    with pytest.raises(MpidlError, match="batch norm"):
+        make_job(context, shared_path, "Net", kind="large norm").train(steps=1)
+
+
 @pytest.mark.core("norm-5-Step")
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("module", ["Net", "Step"])

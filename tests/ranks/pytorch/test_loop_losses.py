@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
 
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.collectives import all_gather_batch  # noqa: E402
+from mpidl.torch.batches.weights import batch_weights  # noqa: E402
 from tests.support.generated_losses import GeneratedLoss, generate_losses  # noqa: E402
 from tests.support.pytorch.loops import world  # noqa: E402, F401
 
@@ -28,6 +29,7 @@ def train(loss, sizes, /, *, is_shared, function=None, order=iter, **options):
     batches = [part.tolist() for part in torch.arange(len(x)).split(sizes)]
     loader = DataLoader(TensorDataset(x, y), batch_sampler=batches)
     if is_shared:
+        batch_weights.calls.clear()  # of earlier tests in this process
         loader = hvd.use_all_ranks(module, optimizer, loader, quiet=False, **options)
     gradients = []
     for inputs, targets in order(loader):

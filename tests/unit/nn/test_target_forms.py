@@ -93,6 +93,8 @@ def assert_same_gradient(loss, reference, outputs, targets):
     value = reference(leaf.movedim(-1, 1) if leaf.dim() == 4 else leaf, torch.from_numpy(targets))
     (value[0] / value[1] if isinstance(value, tuple) else value).backward()
     gradient = loss(outputs, targets, len(outputs)).gradient
+    if loss.is_sum:  # the step multiplies it by the size of the global batch
+        gradient *= len(outputs)
     np.testing.assert_allclose(gradient, leaf.grad, rtol=1e-3, atol=1e-6)
 
 

@@ -14,7 +14,7 @@ from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.grid_comparison import Sides, are_same_values, find_order
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.join import Join, JoinSide, SharedColumn
+from mpidl.data.sources.join import JoinSide, RowJoin, SharedColumn
 from mpidl.data.sources.layout.dates import Times, read_row_coordinate, write_time
 from mpidl.data.sources.layout.origins import KEY
 from mpidl.data.sources.layout.places import PLACE_NAMES, is_id_name, is_run_name
@@ -80,7 +80,7 @@ def pair_rows(
     by_position: bool = False,
     skips_unmatched: bool | None = None,
 ) -> tuple[Source, Source]:
-    """Return two sources with the same samples, in the order of the first; see `Join`.
+    """Return two sources with the same samples, in the order of the first; see `RowJoin`.
 
     Args:
         inputs: The name of the files, and their samples.
@@ -94,7 +94,7 @@ def pair_rows(
         columns += _compare_with_files(sides[0], theirs) if not sides[1].is_list else []
         swapped = _compare_with_files(sides[1], ours) if not sides[0].is_list else []
         columns += [replace(each, inputs=each.labels, labels=each.inputs) for each in swapped]
-    pairs = Join(*sides, by_position, skips_unmatched).pair(columns)
+    pairs = RowJoin(*sides, by_position, skips_unmatched).pair(columns)
     return _with_rows(ours, pairs.inputs), _with_rows(theirs, pairs.labels).with_notes(pairs.notes)
 
 

@@ -93,7 +93,7 @@ def test_sign_and_verify_report_damage(capsys):
     key = write_key(Path("key.pem").absolute(), new_ec())
     for damaged in [], [str(SHARD)]:
         for line in f"sign flow --identity {key}", "verify flow --trusted key.pub":
-            assert main([*line.split(), "--json"]) == bool(damaged and line.startswith("verify"))
+            assert main([*line.split(), "--json"]) == bool(damaged)
             out, err = capsys.readouterr()
             assert json.loads(out)["damaged"] == damaged and ("warning" in err) == bool(damaged)
         zero_values(SHARD, "u")

@@ -48,7 +48,7 @@ def hide_credentials(arguments: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def is_hidden(text: str) -> bool:
+def is_masked(text: str) -> bool:
     """Return whether a value is the hash that stands for a secret."""
     return bool(_HASHED.fullmatch(text))
 
@@ -60,7 +60,7 @@ def _hash_match(match: re.Match[str]) -> str:
 
 @cache
 def _hash(secret: str) -> str:
-    if is_hidden(secret):
+    if is_masked(secret):
         return secret
     # A slow hash, since a password may be short enough to guess.
     digest = hashlib.pbkdf2_hmac("sha256", secret.encode(errors="replace"), b"mpidl", 100_000)
