@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+import numpy as np
 from msgspec.structs import fields
 
 from mpidl.checkpoint import SUFFIX
@@ -34,7 +35,7 @@ def check_pretrained_start(parts: Parts) -> None:
     config = parts.plan.config
     if config.model.weights:
         check_run_of_weights(config)
-        _require_same_transforms(config)
+        _require_same_transforms(config, parts.task.spec)
     if parts.task.spec.task != CUSTOM:
         require_pretrained_normalization(parts.task, parts.data.train.fields, config, parts.model)
 
@@ -64,13 +65,21 @@ def _require_same_function(stored: Mapping[str, object], config: Config) -> None
             _reject_start(config, what, setting, f"set {setting} = {write_value(before)}")
 
 
-def _require_same_transforms(config: Config) -> None:
-    """Reject exported weights whose transforms were fitted, since only their run has these."""
-    from mpidl.models.weights.safetensors import read_transform_settings
+def _require_same_transforms(config: Config, spec: InputSpec) -> None:
+    """Reject exported weights whose fitted transforms this run has not fitted again."""
+    from mpidl.models.weights.safetensors import read_input_statistics, read_transform_settings
 
     weights = config.model.weights or ""
-    if weights.endswith(".safetensors") and (settings := read_transform_settings(weights)):
-        what = f"{weights} was trained with {', '.join(settings)}, which an export cannot restore"
+    if not (weights.endswith(".safetensors") and (settings := read_transform_settings(weights))):
+        return
+    ours = [value for f in spec.features for value in (*f.mean[: len(f.std)], *f.std)]
+    theirs = read_input_statistics(weights)
+    has_same_data = len(ours) == len(theirs) and np.allclose(ours, theirs, 1e-6, 1e-9)
+    if not (has_same_data and settings == spec.fitted.settings):
+        what = (
+            f"{weights} was trained with {', '.join(settings)}, which an export can restore only "
+            "with the same settings and training data"
+        )
         _reject_start(config, what, "model.weights", "set model.weights to the run's checkpoint")
 
 

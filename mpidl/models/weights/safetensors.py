@@ -234,6 +234,15 @@ def read_transform_settings(path: Path | str) -> dict[str, int]:
     return {}
 
 
+def read_input_statistics(path: Path | str) -> list[float]:
+    """Return the means and then the deviations of each input of exported weights, if known."""
+    with suppress(*UNDECODABLE, KeyError):
+        inputs = decode_tree(read_preprocessing(path)["inputs"], list[dict[str, Any]])
+        rows = [field[key] for field in inputs for key in ("mean", "std")]
+        return [value for row in decode_tree(rows, list[list[float]]) for value in row]
+    return []
+
+
 def _describe(path: Path | str, allow_pickle: bool = False) -> tuple[Shapes, dict[str, str]]:
     """Return the tensor shapes of a file, and its metadata merged with its config.json."""
     shapes: dict[str, tuple[int, ...]] = {}

@@ -298,12 +298,20 @@ def test_auto_follows_weights_a_teacher_and_a_resume(rng, has_transforms):
         },
         {"task": {"distill": {"run": "run"}}},
     ):
-        if has_transforms and "safetensors" in str(change):
-            with raises(ConfigError, setting="model.weights"):
-                train_automatic(**change, train={"output": "next"})
-            change["checkpoint"] = {"accept_changes": True}
         assert train_automatic(**change, train={"output": "next"})[0] == expected
     assert load(train(**AUTO, resume=True, train={"epochs": 2})[0]).spec.fitted == expected
+
+
+@pytest.mark.slow
+def test_an_export_with_transforms_does_not_start_a_run_on_other_data(rng):
+    x = rng.normal(size=(90, 3))
+    shard_arrays({"x": x, "y": x.argmax(axis=1)}, 70)
+    train_automatic()
+    command("export run a.safetensors")
+    shard_arrays({"x": x + 1, "y": x.argmax(axis=1)}, 70, "--overwrite")
+    model = {"name": "mlp", "hidden": [8], "weights": "a.safetensors"}
+    with raises(ConfigError, setting="model.weights"):
+        train_automatic(model=model, train={"output": "next"})
 
 
 def test_auto_drops_the_linear_path_of_other_classes(rng):
