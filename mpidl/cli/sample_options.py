@@ -50,9 +50,12 @@ class SampleFlags(OptionGroup, frozen=True):
         pad: Pad ragged fields with this value to their longest sample, for built-in tasks.
         sel: Select by coordinate, as xarray's sel does: level=500,850, lat=60:30,
             time=1990:2015-06, or z:level=500 for one field. May be repeated.
-        isel: Select by position, as xarray's isel does: channel=0,3 or y=0:720. May be repeated.
-        skip_gaps: With --frames: skip the windows that span missing steps of a regular series.
-            Days of the week that never occur, such as weekends, do not count as missing.
+        isel: Select by position, as xarray's isel does: channel=0,3 or y=0:720. Time steps
+            count within each run. May be repeated.
+        skip_gaps: With --frames: skip the windows that span missing steps, even if these are over
+            four fifths of all windows, or if --missing mean would insert the steps.
+        rows_as_steps: With --frames: count each row as one step, whatever its time, as for trading
+            days. Files without times then continue each other.
         skip_empty: Skip the samples, or the time steps and their windows, in which a feature or a
             label has no value at all.
         label_files: Take the labels from these files. They are joined to the inputs by an id, a
@@ -78,6 +81,7 @@ class SampleFlags(OptionGroup, frozen=True):
     sel: Annotated[tuple[str, ...], Flag(metavar="AXIS=VALUES")] = ()
     isel: Annotated[tuple[str, ...], Flag(metavar="AXIS=POSITIONS")] = ()
     skip_gaps: bool = False
+    rows_as_steps: bool = False
     skip_empty: bool = False
     label_files: Annotated[tuple[Path, ...], Flag(metavar="PATTERN")] = ()
     skip_unmatched: bool = False
@@ -107,6 +111,7 @@ class SampleFlags(OptionGroup, frozen=True):
             pad=self.pad,
             skip_unlabeled=self.skip_unlabeled,
             like=self.like,
+            rows_as_steps=self.rows_as_steps,
             skip_empty=self.skip_empty,
             label_files=expand_patterns(self.label_files),
             split=SplitChoice(

@@ -40,9 +40,6 @@ from mpidl.data.sources.labels import (
     doubtful_words,
     real_labels,
 )
-from mpidl.data.sources.layout.dates import read_coordinate_times
-from mpidl.data.sources.layout.file_order import doubt_decimals
-from mpidl.data.sources.layout.named_steps import NAME_CLOCK
 from mpidl.data.sources.layout.origins import with_places
 from mpidl.data.sources.questions import or_opener, suggest_opener
 from mpidl.data.sources.selection import keeping_first
@@ -332,10 +329,6 @@ def _with_warnings(
     warnings: list[str] = []
     if not (roles.labels or roles.known):
         warnings += _warn_of_components(source)
-    doubts = doubt_decimals(source.places.blocks.paths) if source.places else []
-    is_sorted_by_name = roles.plan.series and roles.plan.series.order == (NAME_CLOCK,)
-    if doubts and not (is_sorted_by_name or read_coordinate_times(source)):
-        warnings += doubts
     return source.with_notes(warnings) if warnings else source
 
 

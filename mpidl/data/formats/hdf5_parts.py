@@ -11,7 +11,6 @@ from mpidl.data.sources.array_files import PARTS, choose_part, plain_field, spli
 from mpidl.data.sources.hdf5_discovery import field_names, list_variables, match_paths
 from mpidl.data.sources.source import Roles
 from mpidl.errors import DataError
-from mpidl.log import WarningText
 
 
 class NamedPart(NamedTuple):
@@ -35,7 +34,7 @@ def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
     """Apply --part to names such as x, and to a model's stored names such as x_train or train/x.
 
     Raises:
-        DataError: The split lacks a named array, or --part is required.
+        DataError: The split lacks a named array, or --part is required or cannot apply.
     """
     if not roles.features:
         return NamedPart(roles, {})
@@ -50,12 +49,13 @@ def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
     is_exact = all(len(match_paths(name.strip("/"), stored)) == 1 for name in by_name)
     is_stored = roles.plan.files is not None and roles.plan.files.features == roles.features
     if len(parts) < 2 or is_mixed or (is_exact and not is_stored):
-        unused = WarningText("--part has no effect: the named arrays are read as they are")
-        is_unused = part and {split_of(name) for name in by_name} != {split_of(part)}
-        return NamedPart(roles, {}, notes=(unused,) if is_unused else ())
-    if part is None and is_exact:
-        return NamedPart(roles, {}, notes=_warn_of_training_split(roles, parts))
-    part, note = choose_part(parts, part, roles.known, str(path))
+        if part and {split_of(name) for name in by_name} != {split_of(part)}:
+            what = f"the named arrays do not belong to a part {part!r}"
+            remedy = "name the arrays without their part, as in --feature x, or omit --part"
+            raise DataError(what, file=path, option="--part", remedy=remedy)
+        return NamedPart(roles, {})
+    # Stored names such as train/x must not select the training split of a new file.
+    part, note = choose_part(parts, part, roles.features if is_exact else roles.known, str(path))
     paths = {}
     for name, splits in by_name.items():
         members = splits.get(part, [])
@@ -94,12 +94,3 @@ def _find_in_splits(name: str, stored: Sequence[str]) -> dict[str, list[str]]:
         if (split := split_of(path)) and plain_field(path) in fields:
             splits.setdefault(split, []).append(path)
     return splits
-
-
-def _warn_of_training_split(roles: Roles, parts: Sequence[str]) -> tuple[str, ...]:
-    """Return a warning that the stored feature names of the training data select the split."""
-    text = (
-        f"reading {', '.join(roles.features)}, as for the training data, but the file has the "
-        f"splits {', '.join(parts)}; to choose one, add an option such as --part {parts[-1]}"
-    )
-    return (WarningText(text),)

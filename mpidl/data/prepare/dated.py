@@ -28,6 +28,7 @@ from mpidl.data.sources.layout.dates import (
 from mpidl.data.sources.layout.picking import describe_axes, list_axis_names
 from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
 from mpidl.data.sources.series_order import find_clock, read_column, read_times
+from mpidl.data.sources.series_runs import is_time_name, number_steps
 from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import ConfigError, DataError
 
@@ -54,13 +55,59 @@ def _read_columns(source: Source, where: str) -> Times | None:
     return Times(read_times(source, clock, where), calendar)
 
 
-def select_samples(source: Source, picks: Sequence[AxisPick], where: str) -> NDArray[np.bool_]:
-    """Return a mask of the samples that all `picks` select."""
-    is_kept = np.ones(source.samples, np.bool_)
+def select_samples(
+    source: Source, steps: Source, picks: Sequence[AxisPick], where: str, *, joins_files: bool
+) -> NDArray[np.bool_]:
+    """Return a mask of the `steps` that all `picks` select.
+
+    Args:
+        steps: `source`, with a sample for each time step if its samples are trajectories.
+        joins_files: Whether files without times continue each other.
+    """
+    is_kept = np.ones(steps.samples, np.bool_)
     for pick in picks:
-        positions, _ = find_positions(pick, _find_dimension(source, pick, where), where)
-        is_kept &= np.isin(np.arange(source.samples), positions)
+        numbers = np.arange(steps.samples)
+        dimension = _find_dimension(steps, pick, where)
+        if pick.dimension == "sample" and steps.places and steps.samples != source.samples:
+            numbers = steps.places.rows_of(numbers)
+            dimension = replace(dimension, length=source.samples)
+        is_selected = np.isin(numbers, find_positions(pick, dimension, where)[0])
+        if pick.by_position and _counts_steps(steps, pick.dimension):
+            is_selected = _select_within_runs(steps, pick, where, joins_files=joins_files)
+        is_kept &= is_selected
     return is_kept
+
+
+def _counts_steps(source: Source, dimension: str) -> bool:
+    series = (source.plan or OPEN).series
+    return is_time_name(dimension) or (series is not None and dimension in series.order)
+
+
+def _select_within_runs(
+    steps: Source, pick: AxisPick, where: str, *, joins_files: bool
+) -> NDArray[np.bool_]:
+    """Return a mask of the steps that --isel selects if it counts within each run."""
+    runs, positions, has_open_files = number_steps(steps)
+    if has_open_files and not joins_files and not pick.text.startswith("::"):
+        raise DataError(
+            f"{pick.written} may count within each file or through all, since they have no times",
+            file=where,
+            option=pick.option,
+            remedy=f"add --read file=series for each file, or write --isel sample={pick.text}",
+        )
+    lengths = np.bincount(runs)[runs]
+    is_selected = np.zeros(steps.samples, np.bool_)
+    errors = []
+    for length in np.unique(lengths).tolist():
+        try:
+            wanted, _ = find_positions(pick, SelectableDimension(length, has_samples=True), where)
+        except DataError as error:  # some runs may be too short
+            errors.append(error)
+            continue
+        is_selected[lengths == length] = np.isin(positions[lengths == length], wanted)
+    if not is_selected.any():
+        raise errors[-1]
+    return is_selected
 
 
 def find_thinning(source: Source, *, has_trajectories: bool) -> tuple[int, int] | None:

@@ -24,7 +24,7 @@ from mpidl.data.schema.moments import Exact
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_omission, write_option
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.layout.places import is_run_name
+from mpidl.data.sources.layout.places import SourcePlaces, is_run_name
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import MpidlError
@@ -271,9 +271,11 @@ def _advise_omitting(reader: Reader, outliers: Indices) -> str:
     series = (reader.manifest.plan or OPEN).series or SeriesPlan()
     has_windows = any(map(is_cut, reader.manifest.fields.values()))
     omitted = _list_window_rows(reader, origins, numbers) if has_windows else numbers.tolist()
+    if series.within and origins:  # --isel sample= counts trajectories
+        omitted = SourcePlaces(origins.blocks).rows_of(numbers).tolist()
     option = write_omission("--isel", "sample", omitted) if omitted else ""
     for name, values in _read_runs(reader, origins):
-        if has_windows and not (series.within or name in series.by):
+        if has_windows and not (series.within or name in series.by or is_run_name(name)):
             return f"first separate the runs with {write_option('--read', name, 'series')}"
         option = write_omission("--sel", name, values[outliers].tolist())
         break

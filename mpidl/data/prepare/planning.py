@@ -19,16 +19,11 @@ from mpidl.data.formats import open_source
 from mpidl.data.prepare.dated import find_thinning, select_samples
 from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
-from mpidl.data.prepare.run_warnings import (
-    warn_of_counted_steps,
-    warn_of_snapshots,
-    warn_of_trimming,
-    warn_of_windows,
-)
+from mpidl.data.prepare.series_checks import check_snapshots, check_windows
 from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
+from mpidl.data.schema.plan import OPEN, GapRule, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.grids.aligning import (
     align_source,
@@ -38,6 +33,8 @@ from mpidl.data.sources.layout.row_ids import require_same_ids
 from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
 from mpidl.data.sources.samples import pad_ragged
 from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
+from mpidl.data.sources.series_gaps import can_insert
+from mpidl.data.sources.series_runs import ROWS_AS_STEPS
 from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import find_grids
@@ -60,6 +57,7 @@ class SampleChoice:
         missing: Allow missing feature values, to be imputed by the mean.
         skip_empty: Leave out the samples or time steps in which a field has no value.
         label_files: The files that hold the labels, if the others hold only the features.
+        rows_as_steps: Count each row as one time step, whatever its time.
     """
 
     features: Sequence[str] = ()
@@ -77,6 +75,7 @@ class SampleChoice:
     split: SplitChoice = field(default_factory=SplitChoice)
     skip_empty: bool = field(default=False, kw_only=True)
     label_files: Sequence[Path] = field(default=(), kw_only=True)
+    rows_as_steps: bool = field(default=False, kw_only=True)
 
 
 def plan_samples(
@@ -150,6 +149,9 @@ class _Planner:
             self._windows = Windows.from_options(choice.frames, choice.ahead, choice.stride)
         if not choice.label_files:
             require_forecast({*choice.labels} & {*choice.features}, self._windows, self.where)
+        if choice.rows_as_steps and choice.plan.skips_gaps:
+            what = "cannot be combined with --skip-gaps"
+            raise ConfigError(what, option=ROWS_AS_STEPS, remedy="omit one of the two")
         if self._windows is None:
             given["rows"] = choice.rows
         else:
@@ -174,6 +176,8 @@ class _Planner:
         else:
             source = narrowed(open_source(self._paths, **given))
         with together(context, "padding the samples"):
+            if source.places and len(self._paths) > 1:
+                _reject_repeated_files(source.places.blocks.paths)
             source = replace(source, notes=(*source.notes, *self._note_unused(source)))
             if not self._by_position and (context is None or context.is_root):
                 require_same_ids(source, self._windows is not None)
@@ -234,16 +238,26 @@ class _Planner:
             return None, []
         with together(context, "selecting the samples"):
             steps = self.as_steps(source)
-            is_kept = select_samples(steps, picks, self.where)
-            notes: list[str] = [*warn_of_trimming(steps), *warn_of_counted_steps(source, steps)]
+            joins_files = self._choose_gap_rule(steps) == "ignore"
+            is_kept = select_samples(source, steps, picks, self.where, joins_files=joins_files)
         if not self._choice.skip_empty:
-            return is_kept, notes
+            return is_kept, []
         numbers = np.flatnonzero(is_kept)
         is_kept[numbers] = find_filled(subset(steps, numbers), context)
         kind = "samples" if self._windows is None else "time steps, and their windows,"
         empty = len(numbers) - is_kept.sum()
-        notes.append(f"skipped {empty:,} of {len(numbers):,} {kind} that lack all values")
-        return is_kept, notes
+        return is_kept, [f"skipped {empty:,} of {len(numbers):,} {kind} that lack all values"]
+
+    def _choose_gap_rule(self, source: Source) -> GapRule:
+        choice = self._choice
+        earlier = self._known.gaps if self._known else None
+        if choice.plan.skips_gaps:
+            return "skip"
+        if choice.rows_as_steps or earlier == "ignore":
+            return "ignore"
+        inserts = choice.missing or earlier == "insert"
+        is_copied = not choice.reading.get("in_place")
+        return "insert" if inserts and is_copied and can_insert(source) else "skip"
 
     def select(self, source: Source, is_kept: NDArray[np.bool_] | None, notes: list[str]) -> Source:
         """Select the rows, and cut them into windows if they are a time series."""
@@ -266,14 +280,21 @@ class _Planner:
             labels = None
         elif source.plan is not None and (len(labels or ()) == 1 or is_inferred):  # as in the file
             labels = source.plan.label_columns or choice.labels
-        windows = self._windows._replace(within=within)
+        windows = self._windows._replace(
+            within=within,
+            gaps=self._choose_gap_rule(source),
+            group=choice.split.group or self._windows.group,
+            limits_loss=not choice.plan.skips_gaps,
+        )
         is_consecutive = windows.frames > 1 or (windows.ahead and source.labels)
         if thinning and is_consecutive:
             windows = windows._replace(thinning=thinning, trained_step=0.0)
         cut = cut_series(
             source, windows, self.where, labels=labels, selected=choice.rows, is_kept=is_kept
         )
-        source = cut.with_notes(warn_of_windows(self.as_steps(source), cut, choice.split))
+        if windows.gaps != "ignore":
+            check_windows(self.as_steps(source), cut, windows.group, self.where)
+        source = cut
         if (earlier := self._earlier) is None or self._by_position:
             return source
         return report_step(
@@ -298,12 +319,14 @@ class _Planner:
             notes.append("--ahead has no effect without --label")
         if self._windows is None:
             notes += ["--skip-gaps has no effect without --frames"] * choice.plan.skips_gaps
-            if choice.plan.series and not plan.columns:
+            notes += [f"{ROWS_AS_STEPS} has no effect without --frames"] * choice.rows_as_steps
+            if choice.plan.series and not (plan.columns or choice.plan.picks):
                 notes.append("--read NAME=series and NAME=time have no effect without --frames")
             return notes
         is_ordered = (plan.series and plan.series.order) or self._known or find_time_axes(source)
-        if not (is_ordered or choice.plan.series or "sample_per" in choice.reading):
-            notes += warn_of_snapshots(source)
+        is_confirmed = choice.plan.series or choice.rows_as_steps or "sample_per" in choice.reading
+        if not (is_ordered or is_confirmed):
+            check_snapshots(source, self.where)
         for name, array in () if is_ordered else plan.arrays.items():
             is_time = array.axes and array.axes[sample_axis(array.axes) or 0] == "time"
             if not is_time and name in source.fields and len(source.fields[name].shape) > 1:
@@ -314,6 +337,16 @@ class _Planner:
                 )
                 return [*notes, note]
         return notes
+
+
+def _reject_repeated_files(paths: Sequence[str]) -> None:
+    """Reject a file that occurs twice, also through a link: it would reach several splits."""
+    names: dict[Path, str] = {}
+    for path in filter(None, paths):
+        if (real := Path(path).resolve()) in names:
+            what = "is given twice" + (f", also as {names[real]}" if names[real] != path else "")
+            raise DataError(what, file=path, remedy="name each file once")
+        names[real] = path
 
 
 def _select_rows(

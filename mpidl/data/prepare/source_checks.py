@@ -55,7 +55,7 @@ def _list_used_files(manifest: Manifest) -> Iterator[str]:
 
 def _list_samples(blocks: SampleBlocks, files: Collection[str]) -> list[int]:
     is_listed = np.array([str(absolute_path(Path(path))) in files for path in blocks.paths])
-    return list(np.flatnonzero(blocks.per_sample(is_listed[blocks.files.values])).tolist())
+    return list(np.flatnonzero(is_listed[blocks.files.values].repeat(blocks.rows.values)).tolist())
 
 
 def warn_of_mismatches(

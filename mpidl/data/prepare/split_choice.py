@@ -33,6 +33,7 @@ from mpidl.errors import ConfigError, DataError
 DEFAULT_NAMES = "train,test"
 COLUMN = "split"  # of a table beside HDF5 files, which applies without --split
 MAX_SPLITS = 20
+ENOUGH_GROUPS = 5  # HDF5 groups that stay whole, whatever the fractions
 _FOLDER = re.compile(r"\w[\w -]{0,99}")
 _FOLDERS = {word: name for name, words in PARTS.items() for word in words}
 
@@ -131,7 +132,7 @@ class SplitChoice:
             remedy = "add " + write_option("--read", name, "drop" if columns else "other")
             if name in features:
                 remedy = "omit it from --feature"
-            if name == self.column:
+            if name == self.column:  # a number, or a category that --feature names
                 notes.append(
                     f"{name!r} decides the split, but is also an input, whose held-out values the "
                     f"model never sees; to ignore it, {remedy}"
@@ -161,20 +162,25 @@ class SplitChoice:
             if split.read_groups(source, key).max() + 1 >= len(fractions):
                 group = key
                 notes.append("each trajectory stays in one split")
+        has_groups = bool(places and places.blocks.groups and places.blocks.rows.extent[1] > 1)
+        is_random = group is None and source.spans is None and strata is None
+        if is_random and has_groups and _can_hold_out_groups(source, fractions):
+            group = "group"
+            notes.append("each HDF5 group stays in one split; --group row divides them")
         if group is not None:
             groups = split.read_groups(source, group)
             parts = split.divide_groups(groups, fractions, self.seed)
             source = _with_groups(source, group, groups)
             if places is None or places.windows is None:
                 return source, parts
-            steps = np.arange(len(places.windows.numbers))
+            steps = np.arange(places.windows.numbers.max() + 1)
             if group in PLACE_NAMES and places.blocks.steps:
                 return source, _without_leaks(source, parts, places.codes(group, steps), notes)
             keys = np.unique(read_keys(rows, group), return_inverse=True)[1]
             return source, _without_leaks(source, parts, keys[places.rows_of(steps)], notes)
         if source.spans is not None:
             return source, split.divide_series(source.spans, fractions)
-        if places and places.blocks.groups and places.blocks.rows.extent[1] > 1:
+        if has_groups:
             notes.append("the splits share groups; --group group keeps each group in one split")
         return source, split.divide(strata or [np.arange(source.samples)], fractions, self.seed)
 
@@ -238,6 +244,23 @@ def _with_groups(source: Source, name: str, groups: Indices) -> Source:
         by_number = np.zeros(source.numbers.max() + 1, np.int64)
         by_number[source.numbers] = groups
     return replace(source, places=replace(source.places, grouped_by=name, groups=by_number))
+
+
+def _can_hold_out_groups(source: Source, fractions: Mapping[str, float]) -> bool:
+    """Return whether there are enough HDF5 groups to keep them whole, and they are no classes."""
+    if not is_place(source, "group"):
+        return False
+    _, firsts, sizes = np.unique(read_keys(source, "group"), return_index=True, return_counts=True)
+    least = min(ENOUGH_GROUPS, round(1 / min(fractions.values())))
+    if len(firsts) < max(least, len(fractions)):
+        return False
+    for name, label in source.labels.items():
+        if not label.shape and np.dtype(label.dtype).kind != "f":
+            pairs = zip(firsts.tolist(), (firsts + sizes).tolist(), strict=True)
+            classes = [np.unique(source.read_field(name, *pair)) for pair in pairs]
+            if sum(map(len, classes)) == len(np.unique(np.concatenate(classes))) == len(classes):
+                return False  # a held-out group would be a class that the model has never seen
+    return True
 
 
 def _has_trajectories(rows: Source, series: SeriesPlan) -> bool:

@@ -30,6 +30,8 @@ Axes = Annotated[tuple[Axis, ...], Meta(max_length=32)]
 # The axes of one sample; "class" is the axis of a one-hot label
 AxisNames = tuple[Literal[Axis, "class"], ...]
 FileOption = Literal["format", "sample_per", "dim", "table", "channels", "in_place", "unpack"]
+# skip: windows omit missing steps; insert: they hold NaN for them; ignore: each row is a step
+GapRule = Literal["skip", "insert", "ignore"]
 _Part = TypeVar("_Part", bound=msgspec.Struct)
 
 
@@ -90,6 +92,10 @@ class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         why: Human-readable reason for these choices.
         within: Whether each row, group or file is a trajectory with a time axis of its own.
         thinning: The first step and the stride, if only every nth step of the files is used.
+        gaps: How windows treat missing steps. With None, they end only at long gaps, and files
+            without times continue each other.
+        days_off: The days of the week, from Monday as 0, that do not count as missing steps.
+        group: The column of --group, whose values no window mixes. New files need not have it.
     """
 
     by: tuple[str, ...] = ()
@@ -98,6 +104,9 @@ class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     why: Text = ""
     within: bool | None = None
     thinning: tuple[Annotated[int, Meta(ge=0)], Annotated[int, Meta(ge=2)]] | None = None
+    gaps: GapRule | None = None
+    days_off: Annotated[tuple[Annotated[int, Meta(ge=0, le=6)], ...], Meta(max_length=2)] = ()
+    group: Text = ""
 
 
 class LinePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -196,7 +205,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         template: How the text fields were built from records, as values of --template.
         files: How the arrays were selected; None if no option was needed.
         picks: The selections within each sample.
-        skips_gaps: Whether windows omit the places where a regular time series lacks steps.
+        skips_gaps: The value of --skip-gaps.
         undecoded: Whether a category of pandas is read as its code, and a month of a 360-day
             calendar has 30.44 days. Only a migration sets it, for data that were read like this.
         opener: The function that has read the files; None if they were read directly.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -21,7 +20,7 @@ from mpidl.data.sources.keys import (
     encode_keys,
     spell_keys,
 )
-from mpidl.data.sources.layout.file_order import natural_key
+from mpidl.data.sources.layout.file_order import is_sorted
 from mpidl.errors import DataError
 
 SKIP_UNMATCHED = "--skip-unmatched"
@@ -258,7 +257,7 @@ class Join:
             self._require_equal_lengths()
             return RowPairs(notes=[f"the files are paired as given: {self._describe_order()}"])
         pairs = self._join([files], [])
-        if pairs.labels is not None and not (_is_sorted(inputs.files) and _is_sorted(labels.files)):
+        if pairs.labels is not None and not (is_sorted(inputs.files) and is_sorted(labels.files)):
             raise self._error(
                 f"the given order pairs {self._describe_order()}, but the names do not",
                 f"to pair them by their names, give both lists as patterns; {_IN_ORDER}",
@@ -309,12 +308,6 @@ class Join:
 
     def _error(self, what: str, remedy: str) -> DataError:
         return DataError(what, file=self.labels.where, remedy=remedy)
-
-
-def _is_sorted(paths: Sequence[str]) -> bool:
-    """Return whether mpidl or a shell, whose locale may ignore punctuation, gives this order."""
-    collated = [re.sub(r"[\W_]", "", path).casefold() for path in paths]
-    return any(keys == sorted(keys) for keys in ([*paths], [*map(natural_key, paths)], collated))
 
 
 def _show(columns: Sequence[NDArray[Any]], rows: Indices) -> str:

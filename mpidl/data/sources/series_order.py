@@ -1,4 +1,4 @@
-"""Sorts the steps of time series, separates the series and finds gaps in them.
+"""Sorts the steps of time series, and separates the series.
 
 The time columns and series identifiers come from `ReadingPlan.series` or are inferred. The file, or
 one or two columns, are inferred as the identifier if each time then occurs once per series.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import combinations
 from typing import Any
 
@@ -19,15 +19,12 @@ from numpy.typing import NDArray
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.layout.dates import read_coordinate_times
-from mpidl.data.sources.layout.file_order import find_misplaced
-from mpidl.data.sources.layout.named_steps import NAME_CLOCK, read_name_times, warn_of_name_order
+from mpidl.data.sources.layout.named_steps import NAME_CLOCK, order_blocks, read_name_times
 from mpidl.data.sources.layout.places import TRAJECTORY
-from mpidl.data.sources.layout.skipped_steps import find_skips
+from mpidl.data.sources.layout.skipped_steps import usual_interval
 from mpidl.data.sources.questions import suggest_opener, suggest_option
 from mpidl.data.sources.source import Source, locate_sample, read_keys
 from mpidl.errors import DataError, nearest
-from mpidl.log import WarningText
 
 COMPARED_PAIRS = 16  # of rows with the same time, which may be duplicates
 # Lowercase names of numeric time columns
@@ -228,8 +225,7 @@ def _read_checked(source: Source, name: str, where: str) -> NDArray[Any]:
 
 
 FILE = "file"
-USUAL = 0.95  # a gap is an interval longer than `GAP` times this quantile of the intervals
-GAP = 3.0
+MIN_RUN_STEPS = 3  # on average; shuffled rows ascend for 2 steps
 
 
 @dataclass(frozen=True)
@@ -238,10 +234,12 @@ class Steps:
 
     Attributes:
         rows: Source row of each step; None if the rows are already in order.
-        stops: End of each gap-free run, ascending; the last entry is the number of steps.
+        stops: End of each series, ascending; the last entry is the number of steps.
         times: Absolute time of each step; None if there are no comparable times.
         clock: The time of each step in any unit; None if there is no time column.
-        skips: The steps that follow missing ones in a regular series, within the runs.
+        counters: Without a clock, the number in the name of each step's own file or group.
+        doubtful_names: Two files or groups whose order is unclear; see `NameOrder`.
+        has_guessed_ends: Whether some series end only because nothing shows that they continue.
     """
 
     rows: Indices | None
@@ -250,56 +248,35 @@ class Steps:
     plan: SeriesPlan
     notes: tuple[str, ...] = ()
     clock: NDArray[Any] | None = None
-    skips: Indices | None = None
+    counters: NDArray[np.float64] | None = None
+    doubtful_names: tuple[str, ...] = ()
+    has_guessed_ends: bool = False
+
+    def list_rows(self) -> Indices:
+        """Return the source row of each step."""
+        return np.arange(self.stops[-1]) if self.rows is None else self.rows
+
+    def list_series(self) -> Indices:
+        """Return the index of each step's series."""
+        return np.repeat(np.arange(len(self.stops)), np.diff(self.stops, prepend=0))
 
 
 def order_steps(source: Source, where: str) -> Steps:
-    """Sort the rows of a source by series and time, and find the gaps.
+    """Sort the rows of a source by series and time.
 
     Raises:
         DataError: A time is missing, or occurs twice within a series.
     """
-    steps = _sort_steps(source, where)
-    if not set(steps.plan.order) <= {FILE, "group"}:  # these two only count
-        return steps
-    if any(isinstance(note, WarningText) for note in steps.notes):
-        return steps
-    warnings = _warn_of_unused_time(source, steps)
-    warnings = warnings or warn_of_name_order(source, steps.rows, steps.stops)
-    return replace(steps, notes=(*steps.notes, *warnings))
-
-
-def _warn_of_unused_time(source: Source, steps: Steps) -> list[WarningText]:
-    """Return a warning if a coordinate or field such as "Time" contradicts the order of steps."""
-    if source.places is None or steps.plan.within:
-        return []
-    for name in (*source.places.coordinates, *source.fields):
-        is_dropped = (source.plan or OPEN).array(name).kind == "drop"
-        if is_dropped or not (name == "t" or name.lower().startswith("time")):
-            continue
-        with suppress(KeyError, DataError):
-            column = source.places.column
-            if column is None or column(name).dtype.kind not in "iuf":
-                continue
-            times = read_keys(source, name)
-            times = times if steps.rows is None else times[steps.rows]
-            if not np.isin(np.flatnonzero(times[1:] <= times[:-1]) + 1, steps.stops).all():
-                text = (
-                    f"{name!r} does not increase from step to step; if it is the time, add "
-                    f"{write_option('--read', name, 'time')}, and --read NAME=series for each "
-                    "coordinate that identifies a series"
-                )
-                return [WarningText(text)]
-    return []
-
-
-def _sort_steps(source: Source, where: str) -> Steps:
     specified = source.plan.series if source.plan and source.plan.series else SeriesPlan()
     if specified.within:  # "row" joins the trajectories that several files continue
         keys = specified.by if "row" in specified.by else (TRAJECTORY,)
         return _in_file_order(source, specified, _series_ids(source, keys, where))
     marks = _series_ids(source, specified.by, where) if specified.by else None
     clock = specified.order or find_clock(source, marks)
+    files = read_column(source, FILE)
+    if not clock and marks is None and files is not None:
+        is_long = MIN_RUN_STEPS * len(np.unique(files)) <= len(files)
+        clock = find_clock(source, files) if is_long else ()
     if not clock:
         return _in_file_order(source, specified, marks)
     times, named = read_times(source, clock, where), _quote_names(clock)
@@ -322,69 +299,65 @@ def _sort_steps(source: Source, where: str) -> Steps:
                 f"({_read_options(by, 'series')} confirms this, "
                 f"{_read_options(clock, 'drop')} keeps the row order)"
             )
-            notes += _warn_of_copies(source, clock, times, by)
+            _check_copies(source, clock, times, by, where)
     groups = np.zeros(len(times), np.int64) if marks is None else marks
     rows = np.lexsort((times, groups))
     times, groups = times[rows], groups[rows]
     _check_unique_times(source, clock, times, groups, rows, by, where)
     if not specified.order:
         _check_cycle(source, clock, times, np.diff(rows)[np.diff(groups) == 0], where)
-    step, breaks = _gaps(times, groups)
     if sorted_now := bool((np.diff(rows) != 1).any()):
         notes.append(f"steps are sorted by {named}, which differs from the row order")
         notes += _note_file_order(source, rows, groups)
-    if len(breaks):
-        notes.append(
-            f"{len(breaks):,} long gap(s) in {named}, of over {GAP:g} times the usual step, "
-            "divide the series: windows end there"
-        )
-    ends = np.flatnonzero(np.diff(groups)) + 1
-    stops = np.unique(np.concatenate([ends, breaks, [len(times)]])).astype(np.int64)
+    stops = np.append(np.flatnonzero(np.diff(groups)) + 1, len(times))
+    step = usual_interval(times, stops) or None
     plan = SeriesPlan(by, clock, step, specified.why or f"{named} orders the steps")
     is_dated = len(clock) > 1 or _kind(source, clock[0]) == "date"  # comparable between series
     dated = times.astype(np.float64) if is_dated else None
-    skips = find_skips(times, stops)
-    return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes), times, skips)
+    return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes), times)
 
 
 def _note_file_order(source: Source, rows: Indices, groups: Indices) -> list[str]:
-    """Return a warning if a series continues in a file that was given earlier."""
+    """Return a note if a series continues in a file that was given earlier."""
     blocks = source.places.blocks if source.places else None
     if blocks is None or len(blocks.paths) < 2 or blocks.starts[-1] != source.samples:
         return []
     files = blocks.per_sample(blocks.files.values)[rows]
     for step in np.flatnonzero((np.diff(files) < 0) & (np.diff(groups) == 0))[:1]:
         first, second = (blocks.paths[number] for number in files[step : step + 2])
-        return [WarningText(f"{second} is given before {first}, but has later times; times decide")]
+        return [f"{second} is given before {first}, but has later times; times decide"]
     return []
 
 
 def _in_file_order(source: Source, specified: SeriesPlan, marks: Indices | None) -> Steps:
-    """Return the steps of series without a time column, in file order."""
+    """Return the steps of series without a time column, in the order of the files' numbers."""
     note = (
         "no time column was recognized: rows are taken as evenly spaced steps, oldest first "
         "(--read NAME=time selects one, and --time-format NAME=FORMAT specifies its format)"
     )
     notes: tuple[str, ...] = (note,) if (source.plan or OPEN).columns else ()
-    places = source.places
-    if marks is None and not notes and places and places.has_rows and places.blocks.paths[1:]:
-        notes = (
-            "there is no time coordinate, so the files continue one series in the given order; if "
-            "each is a trajectory of its own, add --read file=series",
-        )
-    if marks is None and places and (pair := find_misplaced(places.blocks.paths)):
-        notes += (
-            WarningText(
-                f"{pair[0]} comes before {pair[1]}, so windows may jump in time; quote a "
-                "pattern such as 'out_*.h5' to get the natural order"
-            ),
-        )
     marks = np.zeros(source.samples, np.int64) if marks is None else marks
-    rows, stops = np.argsort(marks, kind="stable"), np.cumsum(np.bincount(marks, minlength=1))
-    times = read_coordinate_times(source) if specified.within else None
-    skips = find_skips(times.values[rows], stops) if times else None
+    rows = np.argsort(marks, kind="stable")
+    doubtful: tuple[str, ...] = ()
+    blocks = locate_blocks(source)
+    is_inside = np.diff(marks[rows]) == 0
+    if source.places and blocks is not None and np.diff(blocks[rows])[is_inside].any():
+        ranks, doubtful = order_blocks(source.places.blocks)
+        rows = np.lexsort((ranks[blocks], marks))
+        if (np.diff(ranks) < 0).any():
+            notes += ("steps are sorted by the numbers in the names of their files or groups",)
+    stops = np.cumsum(np.bincount(marks, minlength=1))
     moved = rows if (np.diff(rows) != 1).any() else None
-    return Steps(moved, stops, None, specified, notes, skips=skips)
+    return Steps(moved, stops, None, specified, notes, doubtful_names=doubtful)
+
+
+def locate_blocks(source: Source) -> Indices | None:
+    """Return the file or group of each row as an index of the blocks; None if there is only one."""
+    if source.places is None or source.places.blocks.rows.length < 2:
+        return None
+    blocks = source.places.blocks
+    numbers = np.arange(source.samples) if source.numbers is None else source.numbers
+    return blocks.locate(numbers).blocks if (numbers < blocks.starts[-1]).all() else None
 
 
 def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:
@@ -524,19 +497,21 @@ def _advise_on_copies(source: Source, keys: Sequence[str]) -> str:
     return suggest_opener(f"call drop_duplicates({subset!r})", "repeated-times")
 
 
-def _warn_of_copies(
-    source: Source, clock: Sequence[str], times: NDArray[Any], by: Sequence[str]
-) -> list[str]:
-    """Return a warning if the inferred series identifier only separates duplicate rows."""
+def _check_copies(
+    source: Source, clock: Sequence[str], times: NDArray[Any], by: Sequence[str], where: str
+) -> None:
+    """Reject an inferred series identifier that only separates duplicate rows."""
     rows = np.argsort(times, kind="stable")
     same = np.diff(times[rows]) == 0
-    if FILE in by or not (same.any() and _repeat_values(source, rows, same)):
-        return []
-    text = (
-        f"rows with the same {_quote_names(clock)} have the same features and labels, so they may "
-        f"be copies instead of series\n  what to do: {_advise_on_copies(source, clock)}"
-    )
-    return [WarningText(text)]
+    if FILE not in by and same.any() and _repeat_values(source, rows, same):
+        raise DataError(
+            f"rows with the same {_quote_names(clock)} have the same features and labels, so they "
+            f"may be copies instead of a series for each {_quote_names(by)}",
+            file=where,
+            column=clock[0],
+            remedy=f"add {_read_options(by, 'series')} if they are series; otherwise "
+            + _advise_on_copies(source, clock),
+        )
 
 
 def _check_unique_times(
@@ -597,16 +572,6 @@ def _check_cycle(
             + suggest_option(_read_options(clock, "drop"))
             + f" to keep the row order, or {_read_options(clock, 'time')} to sort the rows",
         )
-
-
-def _gaps(times: NDArray[np.float64], groups: Indices) -> tuple[float | None, Indices]:
-    """Return the median interval, and the positions of the steps that follow a gap."""
-    steps, inside = np.diff(times), np.diff(groups) == 0
-    if not inside.any():
-        return None, np.empty(0, np.int64)
-    usual = float(np.quantile(steps[inside], USUAL))
-    breaks = np.flatnonzero(inside & (steps > GAP * usual)) + 1
-    return float(np.median(steps[inside])), breaks
 
 
 def _quote_names(by: Sequence[str]) -> str:

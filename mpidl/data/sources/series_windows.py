@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -16,24 +17,34 @@ from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
 from mpidl.data.schema.grid_comparison import is_same_step
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import stand_ins
-from mpidl.data.schema.plan import AxisNames, ReadingPlan, SeriesPlan
+from mpidl.data.schema.plan import OPEN, AxisNames, GapRule, ReadingPlan, SeriesPlan
 from mpidl.data.schema.ranges import Indices, expand_ranges
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.layout.dates import read_clock
 from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
-from mpidl.data.sources.layout.restarts import find_restarts
-from mpidl.data.sources.layout.skipped_steps import find_short_steps, usual_interval
+from mpidl.data.sources.layout.skipped_steps import DAY, WorkingWeek, usual_interval
 from mpidl.data.sources.layout.trajectories import as_time_steps
 from mpidl.data.sources.selection import reordered, subset, without_fields
-from mpidl.data.sources.series_order import Steps, order_steps
+from mpidl.data.sources.series_gaps import (
+    LONG,
+    NO_GAPS,
+    NO_STEPS,
+    Gaps,
+    can_insert,
+    find_gaps,
+    find_long_gaps,
+    insert_steps,
+)
+from mpidl.data.sources.series_order import Steps
+from mpidl.data.sources.series_runs import ROWS_AS_STEPS, is_dated, number_steps, order_runs
 from mpidl.data.sources.source import Roles, Source, WindowedSeries, locate_sample
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
 
 WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
-FILES_AS_SERIES = "--read file=series"
+MIN_KEPT = 0.2  # the fraction of the windows that missing steps must leave in a new dataset
 MAX_GROWTH = 1.25  # larger samples are stored expanded only up to this multiple of their steps
 
 
@@ -138,6 +149,9 @@ class Windows(NamedTuple):
         within: Whether a time axis within the samples counts, if they have one.
         thinning: See `SeriesPlan`.
         trained_step: If not 0, `thinning` applies only to files to which it gives this time step.
+        gaps: See `SeriesPlan`, as for `group`.
+        days_off: The days off of the training data; None to find them.
+        limits_loss: Whether it is an error if missing steps cost most of the windows.
     """
 
     frames: int
@@ -147,6 +161,10 @@ class Windows(NamedTuple):
     is_trained_on_labels: bool = False
     thinning: tuple[int, int] | None = None
     trained_step: float = 0.0
+    gaps: GapRule | None = "skip"
+    group: str = ""
+    days_off: tuple[int, ...] | None = None
+    limits_loss: bool = False
 
     @staticmethod
     def from_options(frames: int | None, ahead: int, stride: int) -> Windows | None:
@@ -182,6 +200,9 @@ class Windows(NamedTuple):
             is_trained_on_labels=has_labels,
             thinning=series.thinning,
             trained_step=series.step or 0.0,
+            gaps=series.gaps,
+            group=series.group,
+            days_off=series.days_off if series.gaps else None,
         )
 
 
@@ -206,7 +227,7 @@ def cut_series(
     selected: tuple[int, int | None] = (0, None),
     is_kept: NDArray[np.bool_] | None = None,
 ) -> Source:
-    """Return a source of sliding windows, none of which spans two series or a gap.
+    """Return a source of sliding windows, each of consecutive steps of one run.
 
     Features get a leading time axis of length `frames`. Labels come from `ahead` steps after the
     window's last step, and other fields from the last step.
@@ -235,30 +256,51 @@ def cut_series(
     labeled = targets and "label" in roles.values()
     span = windows.frames + (windows.ahead if labeled else 0)
     stride = windows.stride or (1 if labeled or not targets else windows.frames)
-    steps = _order_kept_steps(source, windows, is_kept, where)
+    steps = _order_kept_steps(source, windows, span, is_kept, where)
+    line = _in_order(source, steps)
     used = range(int(steps.stops[-1]))[slice(*selected)]
-    firsts, notes = _find_first_steps(source, steps, used, (span, stride), where)
-    if is_kept is not None:
-        is_omitted = ~(is_kept if steps.rows is None else is_kept[steps.rows])
-        firsts = firsts[count_within(np.flatnonzero(is_omitted), firsts, span) == 0]
-    firsts = _apply_skips(source, steps, firsts, span, notes)
-    notes += _warn_of_restarts(source, steps, firsts, span)
+    times, calendar = _read_step_times(source, steps)
+    steps, gaps, week = _find_gaps(source, steps, times, calendar, windows, span)
+    interval = 0.0 if times is None else usual_interval(times, steps.stops)
+    notes: list[str] = []
+    is_inserted = np.zeros(steps.stops[-1], np.bool_)
+    if windows.gaps == "insert" and source.missing and gaps.counts.any() and span > 1:
+        spacing = steps.counters if times is None else times
+        assert spacing is not None
+        steps, spacing, gaps, insertion = insert_steps(steps, spacing, gaps, week, span)
+        times = None if times is None else spacing
+        line = insertion.apply(line)
+        is_inserted = insertion.is_inserted
+        used = range(insertion.starts[used.start], insertion.starts[used.stop])
+        notes.append(f"inserted {is_inserted.sum():,} missing time steps, without values")
+    omitted = NO_STEPS if is_kept is None else np.flatnonzero(~is_kept[steps.list_rows()])
+
+    def place(stops: Indices) -> Indices:
+        firsts = _place_windows(stops, used, span, stride)
+        # A sample is known by the row of its last input step, and it needs a label.
+        lacks_row = is_inserted[firsts + windows.frames - 1] | is_inserted[firsts + span - 1]
+        return firsts[(count_within(omitted, firsts, span) == 0) & ~lacks_row]
+
+    notes += _check_lengths(source, steps, used, span, where)
+    firsts = place(steps.stops)
+    if len(gaps.uneven) and windows.gaps != "ignore":
+        even = place(np.union1d(steps.stops, gaps.uneven))
+        if windows.gaps or (source.plan or OPEN).skips_gaps:
+            notes += _check_loss(source, gaps, windows, len(firsts), len(even), where)
+            firsts = even
+        elif len(even) < len(firsts):
+            text = (
+                f"{len(firsts) - len(even):,} of {len(firsts):,} windows span missing or "
+                "additional time steps, because the model counts each row as one step"
+            )
+            notes.append(WarningText(text))
     if not len(firsts):
         what = f"the options leave no {span:,} consecutive steps, which a sample needs"
         raise DataError(what, file=where, option="--frames", remedy="select or keep more steps")
     if source.places is not None:
         ahead = windows.ahead if labeled or windows.is_trained_on_labels else None
-        numbers = np.arange(source.samples) if steps.rows is None else steps.rows
-        times = steps.clock
-        calendar = source.places.calendar if steps.times is None else "standard"
-        if coordinate := read_clock(source):
-            times = coordinate.values[numbers]
-            calendar = coordinate.calendar
-        interval = 0.0 if times is None else usual_interval(times, steps.stops)
-        timing = windows.frames, ahead, times, interval, is_kept is not None, steps.skips
-        ordered = WindowPlaces(numbers, steps.stops, used, *timing)
-        if coordinate and span > 1:
-            notes += _warn_of_short_steps(ordered, firsts, span)
+        timing = windows.frames, ahead, times, interval, is_kept is not None, gaps.skips
+        ordered = WindowPlaces(steps.list_rows(), steps.stops, used, *timing)
         places = replace(source.places, windows=ordered, calendar=calendar)
         source = replace(source, places=replace(places, ids=(*places.ids, *_key_columns(steps))))
     source = replace(source, notes=(*source.notes, *notes))
@@ -268,80 +310,133 @@ def cut_series(
         order = np.argsort(rows, kind="stable")
         firsts, rows = firsts[order], rows[order]
     kept = {name: role for name, role in roles.items() if labeled or role != "label"}
-    line = source
-    if steps.rows is not None and len(steps.rows) < source.samples:
-        line = replace(reordered(source, steps.rows, caches=False), samples=len(steps.rows))
-    elif steps.rows is not None:  # whole files in another order are cheap to read
-        is_mixed = np.count_nonzero(np.diff(steps.rows) != 1) >= _count_files(source)
-        line = reordered(source, steps.rows, caches=bool(is_mixed))
     cut = WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept)
     return _described(source, cut, rows, steps)
 
 
+def _in_order(source: Source, steps: Steps) -> Source:
+    """Return a source whose samples are the ordered steps."""
+    if steps.rows is None:
+        return source
+    if len(steps.rows) < source.samples:
+        return replace(reordered(source, steps.rows, caches=False), samples=len(steps.rows))
+    # Whole files in another order are cheap to read.
+    is_mixed = np.count_nonzero(np.diff(steps.rows) != 1) >= _count_files(source)
+    return reordered(source, steps.rows, caches=bool(is_mixed))
+
+
+def _read_step_times(source: Source, steps: Steps) -> tuple[NDArray[Any] | None, str]:
+    """Return the time of each ordered step, if there is one, and the calendar of dates."""
+    if source.places is not None and (coordinate := read_clock(source)):
+        return coordinate.values[steps.list_rows()], coordinate.calendar
+    if steps.times is None and source.places is not None:
+        return steps.clock, source.places.calendar
+    return steps.clock, "standard" if is_dated(source, steps) else ""
+
+
+def _find_gaps(
+    source: Source,
+    steps: Steps,
+    times: NDArray[Any] | None,
+    calendar: str,
+    windows: Windows,
+    span: int,
+) -> tuple[Steps, Gaps, WorkingWeek]:
+    """Return the steps with their series divided at long gaps, and the other gaps."""
+    counts_days = any("day" in name.lower() for name in steps.plan.order)
+    week = WorkingWeek(DAY if calendar else float(counts_days))
+    spacing = steps.counters if times is None else times
+    gaps = NO_GAPS
+    if spacing is not None:
+        long = NO_STEPS
+        if steps.clock is not None and windows.gaps != "ignore":
+            long = find_long_gaps(steps.clock, steps.stops)
+        week = WorkingWeek.of(spacing, week.day, windows.days_off)
+        gaps = find_gaps(spacing, steps.stops, long, week, span if windows.gaps else 0)
+    notes = steps.notes
+    if len(gaps.long):
+        notes += (
+            f"{len(gaps.long):,} long gap(s) in {', '.join(map(repr, steps.plan.order))}, of over "
+            f"{LONG:g} times the usual step, divide the series: windows end there",
+        )
+    step = None if steps.clock is None else usual_interval(steps.clock, steps.stops) or None
+    plan = msgspec.structs.replace(
+        steps.plan,
+        step=step or steps.plan.step,
+        gaps=windows.gaps,
+        days_off=week.days_off,
+        group=windows.group,
+    )
+    stops = np.union1d(steps.stops, gaps.long)
+    has_guessed_ends = steps.has_guessed_ends or len(gaps.long) > 0
+    steps = replace(steps, stops=stops, plan=plan, notes=notes, has_guessed_ends=has_guessed_ends)
+    return steps, gaps, week
+
+
+def _check_loss(
+    source: Source, gaps: Gaps, windows: Windows, total: int, kept: int, where: str
+) -> list[str]:
+    """Return a note on the windows that uneven steps cost; raise an error if these are too many."""
+    if kept >= total:
+        return []
+    kind = "missing or additional" if len(gaps.short) else "missing"
+    count = f"{total - kept:,} of {total:,} windows"
+    if kept >= (MIN_KEPT * total if windows.limits_loss else 1):
+        return [f"skipped {count}, which span {kind} time steps"]
+    ways = [f"{ROWS_AS_STEPS} counts each row as one step, as for trading days"]
+    if gaps.counts.any() and can_insert(source):
+        ways.insert(0, "--missing mean inserts the steps without values")
+    if kept:
+        ways.append("--skip-gaps skips these windows")
+    remedy = f"add an option to 'mpidl shard': {'; '.join(ways)}"
+    if windows.days_off is not None and not windows.limits_loss:  # new input of a model
+        remedy = "add the missing steps to the file, or give more consecutive steps"
+    raise DataError(f"{count} span {kind} time steps", file=where, option="--frames", remedy=remedy)
+
+
 def _order_kept_steps(
-    source: Source, windows: Windows, is_kept: NDArray[np.bool_] | None, where: str
+    source: Source, windows: Windows, span: int, is_kept: NDArray[np.bool_] | None, where: str
 ) -> Steps:
     """Order all steps; or only the kept ones, if others have invalid times, as after a blow-up."""
+    order = partial(order_runs, where=where, span=span, gaps=windows.gaps, group=windows.group)
     try:
-        return _order_used_steps(source, windows, where)
+        return _order_used_steps(source, windows, is_kept, order)
     except DataError:
         if is_kept is None or is_kept.all() or not is_kept.any() or windows.thinning:
             raise
     kept = np.flatnonzero(is_kept)
-    steps = order_steps(subset(source, kept), where)
-    rows = kept if steps.rows is None else kept[steps.rows]
+    steps = order(subset(source, kept))
+    rows = kept[steps.list_rows()]
     holes = np.flatnonzero(np.diff(np.cumsum(~is_kept)[rows])) + 1
     return replace(steps, rows=rows, stops=np.union1d(steps.stops, holes))
 
 
-def _order_used_steps(source: Source, windows: Windows, where: str) -> Steps:
-    """Order the steps, or every nth of them if `windows.thinning` applies."""
+def _order_used_steps(
+    source: Source,
+    windows: Windows,
+    is_kept: NDArray[np.bool_] | None,
+    order: Callable[[Source], Steps],
+) -> Steps:
+    """Order the steps, or every nth of each run if `windows.thinning` applies."""
     if windows.thinning is None:
-        return order_steps(source, where)
+        return order(source)
     first, stride = windows.thinning
     if windows.trained_step:
-        steps = order_steps(source, where)
+        steps = order(source)
         if not is_same_step((steps.plan.step or 0) * stride, windows.trained_step):
             return steps
-    used = np.arange(min(first, source.samples - 1), source.samples, stride)
-    steps = order_steps(subset(source, used), where)
-    note = f"the windows take one of every {stride} steps of the files"
-    if len(steps.stops) > 1:
-        note += "; --isel counts across all series, so they may begin at different steps"
+    runs, positions, _ = number_steps(source)
+    offsets = np.minimum(first, np.bincount(runs) - 1)
+    if is_kept is not None:  # a range may count from the end of each run
+        offsets[runs[is_kept]] = positions[is_kept] % stride
+    used = np.flatnonzero(positions % stride == offsets[runs])
+    steps = order(subset(source, used))
     return replace(
         steps,
-        rows=used if steps.rows is None else used[steps.rows],
+        rows=used[steps.list_rows()],
         plan=msgspec.structs.replace(steps.plan, thinning=windows.thinning),
-        notes=(*steps.notes, note),
+        notes=(*steps.notes, f"the windows take one of every {stride} steps of the files"),
     )
-
-
-def _warn_of_restarts(source: Source, steps: Steps, firsts: Indices, span: int) -> list[str]:
-    for name, restarts, is_per_file in find_restarts(source, steps) if span > 1 else ():
-        if count := np.count_nonzero(count_within(restarts, firsts + 1, span - 1)):
-            remedy = f"each file is a run of its own, add {FILES_AS_SERIES}"
-            if not is_per_file:
-                remedy = "these are separate runs, name their column with --read NAME=series"
-            text = (
-                f"{name!r} starts again{' in each file' * is_per_file}, and {count:,} of "
-                f"{len(firsts):,} windows join steps from before and after; if {remedy}"
-            )
-            return [WarningText(text)]
-    return []
-
-
-def _warn_of_short_steps(ordered: WindowPlaces, firsts: Indices, span: int) -> list[str]:
-    assert ordered.times is not None
-    short = find_short_steps(ordered.times, ordered.stops)
-    count = np.count_nonzero(count_within(short, firsts + 1, span - 1))
-    if not count:
-        return []
-    fraction = (ordered.times[short] - ordered.times[short - 1]).min() / ordered.interval
-    text = (
-        f"{count:,} of {len(firsts):,} windows have a time step that is shorter than the usual "
-        f"one (down to {fraction:.0%} of it), so their steps and labels are closer than the others'"
-    )
-    return [WarningText(text)]
 
 
 def count_within(marked: Indices, firsts: Indices, length: int) -> Indices:
@@ -349,30 +444,9 @@ def count_within(marked: Indices, firsts: Indices, length: int) -> Indices:
     return marked.searchsorted(firsts + length) - marked.searchsorted(firsts)
 
 
-def _apply_skips(
-    source: Source, steps: Steps, firsts: Indices, span: int, notes: list[str]
-) -> Indices:
-    """Drop the windows across missing steps if the plan says so, and report them in `notes`."""
-    if steps.skips is None:
-        return firsts
-    is_broken = count_within(steps.skips, firsts + 1, span - 1) > 0
-    count = f"{is_broken.sum():,} of {len(firsts):,} windows"
-    if source.plan is not None and source.plan.skips_gaps:
-        notes += [f"skipped {count}, which span missing time steps"] * bool(is_broken.any())
-        return firsts[~is_broken]
-    if is_broken.any():
-        notes.append(
-            WarningText(
-                f"{count} span a short gap of missing time steps, so their steps and labels are "
-                "further apart than the others'; --skip-gaps of mpidl index and shard drops them"
-            )
-        )
-    return firsts
-
-
 def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps) -> Source:
     """Return a `Source` of the windows `cut`; `rows` has the row of each window's last step."""
-    clock = np.arange(float(source.samples)) if steps.times is None else steps.times
+    clock = np.arange(float(steps.stops[-1])) if steps.times is None else steps.times
     settings = _describe_windows(cut.frames, cut.ahead if "label" in cut.roles.values() else None)
     known: dict[str, FieldMetadata] = {
         name: {"reference": {**source.metadata.get(name, {}).get("reference", {}), **settings}}
@@ -405,19 +479,24 @@ def _key_columns(steps: Steps) -> list[str]:
     return [name for name in steps.plan.by if name not in PLACE_NAMES]
 
 
-def _find_first_steps(
-    source: Source, steps: Steps, used: range, window: tuple[int, int], where: str
-) -> tuple[Indices, list[str]]:
-    """Return the start of each window that crosses no gap, and a note on shorter series.
-
-    Args:
-        window: The steps that a sample spans, and the stride.
-    """
-    span, stride = window
-    whole = np.diff(steps.stops, prepend=0)
-    stops = np.clip(steps.stops, used.start, max(used.start, used.stop))
+def _clip_runs(stops: Indices, used: range) -> tuple[Indices, Indices]:
+    """Return the start and the length of each run within the steps `used`."""
+    stops = np.clip(stops, used.start, max(used.start, used.stop))
     lengths = np.diff(stops, prepend=used.start)
-    starts = stops - lengths
+    return stops - lengths, lengths
+
+
+def _place_windows(stops: Indices, used: range, span: int, stride: int) -> Indices:
+    """Return the first step of each window of `span` steps that lies within one run."""
+    starts, lengths = _clip_runs(stops, used)
+    counts = np.maximum((lengths - span) // stride + 1, 0)
+    return np.repeat(starts, counts) + stride * expand_ranges(np.zeros_like(counts), counts)
+
+
+def _check_lengths(source: Source, steps: Steps, used: range, span: int, where: str) -> list[str]:
+    """Return a note on the series that are shorter than a sample; raise an error if all are."""
+    whole = np.diff(steps.stops, prepend=0)
+    starts, lengths = _clip_runs(steps.stops, used)
 
     def locate(run: int) -> str:
         if not lengths[run]:
@@ -428,21 +507,22 @@ def _find_first_steps(
 
     if lengths.max() < span:
         which = f"the longest series without gaps ({locate(int(lengths.argmax()))})"
+        remedy = "choose smaller --frames or --ahead, or give a longer series"
+        if steps.has_guessed_ends:
+            remedy += f"; if the parts continue each other, shard them with {ROWS_AS_STEPS}"
         raise DataError(
-            f"{which if len(stops) > 1 else 'it'} has {lengths.max():,} steps, and a sample needs "
+            f"{which if len(starts) > 1 else 'it'} has {lengths.max():,} steps, and a sample needs "
             f"{span:,} consecutive steps",
             file=where,
             option="--frames",
-            remedy="choose smaller --frames or --ahead, or give a longer series",
+            remedy=remedy,
         )
     short = np.flatnonzero((lengths > 0) & (whole < span)).tolist()
-    notes = [
+    return [
         f"skipped {len(short):,} series or parts between gaps, which are shorter than the {span:,} "
         f"steps of a sample; the first has {lengths[run]:,}, {locate(run)}"
         for run in short[:1]
     ]
-    counts = np.maximum((lengths - span) // stride + 1, 0)
-    return np.repeat(starts, counts) + stride * expand_ranges(np.zeros_like(counts), counts), notes
 
 
 def _with_past(source: Source, labels: Sequence[str]) -> Source:

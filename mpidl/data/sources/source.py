@@ -83,7 +83,7 @@ class Roles:
         label_files: The tables whose rows hold the labels of the input tables.
         skips_unmatched: Leave out the inputs and the labels whose keys have no partner.
         keeps_empty_rows: Whether a row of empty cells in a text table is a row.
-        split_by: The column that decides the split, on which the caller adds its own note.
+        split_by: The column that decides the split. Its categories are no input by default.
     """
 
     features: tuple[str, ...] = ()

@@ -189,8 +189,10 @@ def _find_gaps(
         return guess_gaps(source, windows, times)
     if not spans_long_steps:
         return np.flatnonzero(np.diff(times) > SKIP * windows.interval) + 1
-    # With --skip-gaps, the training windows have spanned only days off, which are no skips.
-    return windows.skips if (source.plan or OPEN).skips_gaps else np.empty(0, np.int64)
+    plan = source.plan or OPEN
+    if plan.skips_gaps or (plan.series and plan.series.gaps in ("skip", "insert")):
+        return windows.skips  # the training windows have spanned only days off, which are no skips
+    return np.empty(0, np.int64)
 
 
 def _window_times(

@@ -17,13 +17,11 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.positions import (
     SelectableDimension,
-    describe_half_range,
     find_positions,
 )
 from mpidl.data.sources.source import Source
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.errors import DataError
-from mpidl.log import WarningText
 
 
 def find_axis(source: Source, name: str, dimension: str) -> int | None:
@@ -125,7 +123,7 @@ def _pick_axis(
         dimension = _as_dimension(grid.names[axis], coordinate, source.plan or OPEN)
     elif grid.axes and not pick.by_position:
         _reject_varying(source.metadata[name], grid.names[axis], pick, where)
-    positions, is_single, warnings = _find_as_trained(pick, dimension, where)
+    positions, is_single, notes = _find_as_trained(pick, dimension, where)
     if is_single and field.ragged:
         what = f"{pick.written} cannot drop an axis of {name!r}, whose samples differ in shape"
         raise DataError(what, file=where, option=pick.option, remedy="add a comma to keep the axis")
@@ -148,13 +146,13 @@ def _pick_axis(
     if coordinate and depends_on_order and not (dimension.calendar or pick.among):
         pick = structs.replace(pick, among=coordinate.values)
     applied = structs.replace(pick, field=name, length=length, count=len(positions))
-    return source.with_notes(warnings), applied
+    return source.with_notes(notes), applied
 
 
 def _find_as_trained(
     pick: AxisPick, dimension: SelectableDimension, where: str
-) -> tuple[Indices, bool, list[WarningText]]:
-    """Return the result of `find_positions` in the order of `pick.among`, and warnings."""
+) -> tuple[Indices, bool, list[str]]:
+    """Return the result of `find_positions` in the order of `pick.among`, and notes."""
     if pick.among and dimension.values is not None:
         trained = replace(dimension, values=pick.among.values)
         order = find_order(dimension.values, pick.among.values, is_cyclic=dimension.is_longitude)
@@ -165,10 +163,8 @@ def _find_as_trained(
                 f"{dimension.describe()}, but the earlier data had {trained.describe()}; "
                 "--by-position keeps the stored positions"
             )
-            return order[positions], is_single, [WarningText(text)] if is_reordered(order) else []
-    positions, is_single = find_positions(pick, dimension, where)
-    text = describe_half_range(pick, dimension)
-    return positions, is_single, [WarningText(text)] if text else []
+            return order[positions], is_single, [text] if is_reordered(order) else []
+    return *find_positions(pick, dimension, where), []
 
 
 def _reject_varying(known: FieldMetadata, name: str, pick: AxisPick, where: str) -> None:

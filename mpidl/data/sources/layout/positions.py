@@ -92,8 +92,9 @@ def _select(pick: AxisPick, dimension: SelectableDimension) -> tuple[Indices, bo
     elif ":" in text:
         start, stop, step = _split_range(text)
         positions = _select_range(dimension, start, stop)
-        if dimension.is_longitude and start and stop and not len(positions):
-            positions = _select_arc(dimension, start, stop)
+        is_as_trained = pick.length and len(positions[:: int(step or 1)]) == pick.count
+        if dimension.is_longitude and start and stop and not is_as_trained:
+            positions = _wrap_around(dimension, start, stop, positions)
         return positions[:: int(step or 1)], False
     words = text.removesuffix(",").split(",")
     parts = [_select_one(pick, dimension, word.strip()) for word in words]
@@ -174,28 +175,19 @@ def _select_arc(dimension: SelectableDimension, start: str, stop: str) -> Indice
     return positions[is_inside]
 
 
-def describe_half_range(pick: AxisPick, dimension: SelectableDimension) -> str:
-    """Return a warning if a range such as -60:60 misses the longitudes stored as 300 to 359."""
-    if pick.by_position or not dimension.is_longitude or ":" not in pick.text:
-        return ""
-    start, stop, _ = _split_range(pick.text)
-    if not (start and stop):
-        return ""
-    selected = _select_range(dimension, start, stop)
-    whole = _select_arc(dimension, start, stop)
-    assert dimension.values is not None
+def _wrap_around(
+    dimension: SelectableDimension, start: str, stop: str, selected: Indices
+) -> Indices:
+    """Complete a range such as -60:60 with the longitudes that are stored as 300 to 359."""
     values = dimension.values
+    assert values is not None
+    whole = _select_arc(dimension, start, stop)
+    if not len(selected):
+        return whole
     if abs(float(stop) - float(start)) >= 360:
         whole = np.arange(len(values))
     low, high = sorted([float(start), float(stop)])
     margin = 2 * ROUNDING * 360
     is_missed = (values[whole] < low - margin) | (values[whole] > high + margin)
     is_missed &= ~np.isin(values[whole] % 360.0, values[selected] % 360.0)  # 0 repeats 360
-    if not (len(selected) and is_missed.any()):
-        return ""
-    ends = ":".join(write_time(value, "") for value in values[whole[[0, -1]]].tolist())
-    return (
-        f"{pick.written} selects only {len(selected):,} of the {len(whole):,} longitudes in that "
-        f"range, because {pick.dimension!r} has {dimension.describe()}; {pick.dimension}={ends} "
-        "selects all"
-    )
+    return whole if is_missed.any() else selected

@@ -1,8 +1,8 @@
-"""Finds the places where a regular time series lacks steps, or has additional ones."""
+"""Finds the regular interval of a time series, and the days of the week on which it pauses."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,19 +15,51 @@ EQUAL = 0.01  # the fraction by which rounded times may make equal intervals dif
 DAY = 86400
 WEEK = 7
 MIN_WEEKS = 3  # from which days that never occur count as days off
+WEEKEND = (5, 6)
+THURSDAY = 3  # the first day of 1970
+MIN_SINGLE_STEPS = 0.25  # the fraction of the intervals without a gap, if most intervals have one
 
 
-def find_skips(times: NDArray[Any], stops: Indices) -> Indices:
-    """Return the steps that follow an overlong interval, if most intervals are about equal.
+class WorkingWeek(NamedTuple):
+    """The days of the week on which a series has no steps.
 
-    Args:
-        times: Ascending within each run of steps.
-        stops: The end of each run.
+    Attributes:
+        day: The length of a day in the unit of the times; 0 if it is unknown.
+        days_off: Monday is 0.
     """
-    if not (usual := regular_interval(times, stops)):
-        return np.empty(0, np.int64)
-    counted = np.diff(_without_days_off((times - times.min()) / usual))
-    return np.flatnonzero(_is_inside(times, stops) & (counted > SKIP)) + 1
+
+    day: float
+    days_off: tuple[int, ...] = ()
+
+    @staticmethod
+    def of(times: NDArray[Any], day: float, known: tuple[int, ...] | None) -> WorkingWeek:
+        """Return the week of some times. `known` has the days off of the training data."""
+        if not day or not np.isfinite(times).all():
+            return WorkingWeek(day)
+        occurring = np.unique((times // day + THURSDAY) % WEEK)
+        absent = tuple(weekday for weekday in range(WEEK) if weekday not in occurring)
+        if known is not None:
+            return WorkingWeek(day, tuple(weekday for weekday in known if weekday in absent))
+        recurs = len(absent) <= 2 and np.ptp(times) >= (MIN_WEEKS - 1) * WEEK * day
+        return WorkingWeek(day, absent if recurs or absent == WEEKEND else ())
+
+    def remove_days_off(self, times: NDArray[Any]) -> NDArray[np.float64]:
+        """Return the times on a clock that stops during the days off."""
+        if not self.days_off:
+            return times.astype(np.float64)
+        working = np.setdiff1d(range(WEEK), self.days_off)
+        days, rest = np.divmod(times.astype(np.float64), self.day)
+        weeks, weekdays = np.divmod(days + THURSDAY, WEEK)
+        return np.asarray((weeks * len(working) + working.searchsorted(weekdays)) * self.day + rest)
+
+    def add_days_off(self, times: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Invert `remove_days_off`."""
+        if not self.days_off:
+            return times
+        working = np.setdiff1d(range(WEEK), self.days_off)
+        days, rest = np.divmod(times, self.day)
+        weeks, places = np.divmod(days.astype(np.int64), len(working))
+        return np.asarray((weeks * WEEK + working[places] - THURSDAY) * self.day + rest)
 
 
 def select_missing_rows(
@@ -38,7 +70,7 @@ def select_missing_rows(
     Any other long interval may be a single step, as a solver with adaptive steps takes them.
     """
     intervals = np.diff(times.astype(np.float64))
-    others = intervals[_is_inside(times, np.union1d(stops, gaps))]
+    others = intervals[is_inside(times, np.union1d(stops, gaps))]
     if not len(others) or not (usual := others.mean()) > 0:
         return gaps[:0]
     tolerance = EQUAL * usual
@@ -53,38 +85,32 @@ def select_missing_rows(
     return gaps[np.flatnonzero(np.abs(lengths - counts * usual) <= counts * tolerance)]
 
 
-def find_short_steps(times: NDArray[Any], stops: Indices) -> Indices:
-    """Like `find_skips`, for the steps that follow too short an interval."""
-    if not (usual := regular_interval(times, stops)):
-        return np.empty(0, np.int64)
-    intervals = np.diff(times.astype(np.float64))
-    is_short = (intervals > 0) & (intervals <= usual / TOLERANCE)
-    return np.flatnonzero(_is_inside(times, stops) & is_short) + 1
-
-
-def usual_interval(times: NDArray[Any], stops: Indices) -> float:
-    """Return the median interval within the runs; 0 if there is none."""
-    intervals = np.diff(times.astype(np.float64))[_is_inside(times, stops)]
-    intervals = intervals[np.isfinite(intervals)]
-    return float(np.median(intervals)) if len(intervals) else 0.0
-
-
-def _is_inside(times: NDArray[Any], stops: Indices) -> NDArray[np.bool_]:
+def is_inside(times: NDArray[Any], stops: Indices) -> NDArray[np.bool_]:
+    """Return a mask of the intervals that lie within a run; `stops` has the end of each run."""
     return ~np.isin(np.arange(1, len(times)), stops)
 
 
+def _list_intervals(times: NDArray[Any], stops: Indices) -> NDArray[np.float64]:
+    intervals = np.diff(times.astype(np.float64))[is_inside(times, stops)]
+    return np.asarray(intervals[np.isfinite(intervals)])
+
+
+def usual_interval(times: NDArray[Any], stops: Indices) -> float:
+    """Return the regular or else the median interval within the runs; 0 if there is none."""
+    intervals = _list_intervals(times, stops)
+    return regular_interval(times, stops) or float(np.median(intervals) if len(intervals) else 0)
+
+
 def regular_interval(times: NDArray[Any], stops: Indices) -> float:
-    """Return the usual interval if most intervals are about equal to it, or else 0."""
-    usual = usual_interval(times, stops)
-    intervals = np.diff(times.astype(np.float64))[_is_inside(times, stops)]
-    is_usual = (intervals > usual / TOLERANCE) & (intervals < usual * TOLERANCE)
-    return usual if 2 * is_usual.sum() > len(intervals) else 0.0
-
-
-def _without_days_off(steps: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Count only working days, if one or two places in a cycle of seven steps never occur."""
-    weeks, days = np.divmod(np.rint(steps).astype(np.int64), WEEK)
-    occurs = np.bincount(days, minlength=WEEK) > 0
-    if weeks.max() < MIN_WEEKS - 1 or occurs.sum() not in (5, 6):
-        return steps
-    return np.asarray(weeks * occurs.sum() + np.cumsum(occurs)[days], np.float64)
+    """Return the interval that most intervals about equal, or that divides all; or else 0."""
+    intervals = _list_intervals(times, stops)
+    if not len(intervals):
+        return 0.0
+    median = float(np.median(intervals))
+    if ((intervals > median / TOLERANCE) & (intervals < median * TOLERANCE)).mean() > 0.5:
+        return median
+    if (shortest := float(intervals.min())) <= 0:
+        return 0.0
+    counts = np.rint(intervals / shortest)
+    divides = np.allclose(intervals / shortest, counts, rtol=0, atol=EQUAL)
+    return shortest if divides and (counts == 1).mean() >= MIN_SINGLE_STEPS else 0.0

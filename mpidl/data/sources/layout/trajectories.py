@@ -20,7 +20,6 @@ from mpidl.data.sources.layout.dates import has_time_variable
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import DataError
-from mpidl.log import WarningText
 
 
 def find_time_axes(source: Source) -> dict[str, int]:
@@ -55,10 +54,12 @@ def as_time_steps(source: Source, where: str) -> Source:
     starts = np.append(0, np.cumsum(lengths))
     reader = _StepReader(source, axes, starts)
     plan = source.plan or OPEN
-    if plan.series and has_time_variable(source):
+    if (
+        plan.series and has_time_variable(source) and not plan.series.why
+    ):  # as the user has named it
         option = f"--read {plan.series.order[0]}=time"
-        text = f"{option} has no effect on windows within a sample, which follow its time axis"
-        source = source.with_notes([WarningText(text)])
+        what = f"{option} cannot order the steps within a sample, which follow its time axis"
+        raise DataError(what, file=where, option="--read", remedy=f"omit {option}")
     return replace(
         source,
         samples=int(starts[-1]),

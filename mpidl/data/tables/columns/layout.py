@@ -216,6 +216,7 @@ class Planner(NamedTuple):
             if name not in labels
             and plan.kind in FEATURES
             and self.choice.of(name).role not in ("other", "label")
+            and (name != self.roles.split_by or plan.kind == "number")
         )
 
     def _check_feature(self, name: str, plan: ColumnPlan) -> None:
