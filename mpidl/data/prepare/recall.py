@@ -15,6 +15,7 @@ from mpidl.comm.context import together
 from mpidl.data.formats import open_source
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, ArrayPlan, FileOption, FilePlan, ReadingPlan
+from mpidl.data.sources.array_files import choose_part
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.samples import pad_ragged, with_variable_axes
 from mpidl.data.sources.selection import narrowed
@@ -85,7 +86,7 @@ def open_for_step(
 ) -> Source:
     """Open new files for a module with its own step, which gets the labels if there are any."""
     if plan is None or (files := plan.files) is None:
-        return open_source(paths, **specified)
+        return _require_part(open_source(paths, **specified), paths, specified)
     if (finished := _open_finished_windows(paths, files, specified)) is not None:
         return finished
     arrays = {name: ArrayPlan(kind=a.kind, missing=a.missing) for name, a in plan.arrays.items()}
@@ -95,11 +96,20 @@ def open_for_step(
     }
     attempts = [recall_options(files, given, specified, has_labels=has) for has in (True, False)]
     source = _open_fitting(paths, files, specified, attempts, has_labels=scored)
+    source = _require_part(source, paths, specified)
     with together(specified.get("context"), "cutting the series"):
         if files.windows is None or not _count_fit(source, files, has_labels=False):
             return source
         windows = Windows(*files.windows).as_trained(plan, has_labels=bool(files.targets))
         return cut_series(narrowed(source), windows, name_files(paths), targets=scored)
+
+
+def _require_part(source: Source, paths: Sequence[Path], specified: Options) -> Source:
+    """Reject a file of several splits without --part, which would give its training split."""
+    with together(specified.get("context"), "choosing the part"):
+        if len(source.parts) > 1 and not specified.get("part"):
+            choose_part(source.parts, None, source.fields, name_files(paths))
+    return source
 
 
 def with_other_arrays(

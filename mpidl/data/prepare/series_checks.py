@@ -16,7 +16,7 @@ from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.layout.places import WindowPlaces
 from mpidl.data.sources.layout.skipped_steps import regular_interval
 from mpidl.data.sources.series_order import find_clock
-from mpidl.data.sources.series_runs import ROWS_AS_STEPS, read_run_columns
+from mpidl.data.sources.series_runs import ROWS_AS_STEPS, has_time_column, read_run_columns
 from mpidl.data.sources.source import Source, WindowedSeries, read_keys
 from mpidl.errors import DataError
 
@@ -101,7 +101,7 @@ def check_snapshots(steps: Source, where: str) -> None:
     has_snapshots = fewest == most or blocks.group(0).rpartition("/")[2][:1].isdigit()
     if is_named or most == 1 or blocks.rows.length < MIN_SNAPSHOTS or not has_snapshots:
         return
-    if Path(blocks.paths[0], NAME).exists() or find_clock(steps):
+    if Path(blocks.paths[0], NAME).exists() or find_clock(steps) or has_time_column(steps):
         return
     unit = "group" if blocks.groups else "file"
     remedy = "return array[None]" if plan.opener else f"add --sample-per {unit} (for HDF5)"

@@ -256,6 +256,18 @@ class Steps:
         """Return the source row of each step."""
         return np.arange(self.stops[-1]) if self.rows is None else self.rows
 
+    def select(self, is_used: NDArray[np.bool_]) -> Steps:
+        """Return the steps of a mask."""
+        stops = np.unique(np.cumsum(is_used)[self.stops - 1])
+        return replace(
+            self,
+            rows=self.list_rows()[is_used],
+            stops=stops[stops > 0],
+            times=None if self.times is None else self.times[is_used],
+            clock=None if self.clock is None else self.clock[is_used],
+            counters=None if self.counters is None else self.counters[is_used],
+        )
+
     def list_series(self) -> Indices:
         """Return the index of each step's series."""
         return np.repeat(np.arange(len(self.stops)), np.diff(self.stops, prepend=0))

@@ -86,7 +86,7 @@ def number_steps(source: Source) -> tuple[Indices, Indices, bool]:
     try:
         steps = order_steps(source, "")
     except DataError:  # a selection may be meant to remove missing or repeated times
-        steps = Steps(None, np.array([source.samples]), None, SeriesPlan())
+        steps = _in_stored_order(source)
     if not steps.plan.within:
         steps = _separate_runs(source, steps, 2, "skip", "")
     rows = steps.list_rows()
@@ -251,6 +251,15 @@ def _find_restarts(source: Source, steps: Steps) -> Iterator[tuple[str, Indices,
             least = MIN_RUN_STEPS - 1 if is_repeated else MIN_STEPS
             if falls * least <= np.count_nonzero(within > 0):
                 yield name, restarts, False
+
+
+def has_time_column(source: Source) -> bool:
+    """Return whether a column with the name of a time counts through the rows of each run."""
+    return any(_find_restarts(source, _in_stored_order(source)))
+
+
+def _in_stored_order(source: Source) -> Steps:
+    return Steps(None, np.array([source.samples]), None, SeriesPlan())
 
 
 def _read_time_columns(source: Source, steps: Steps) -> Iterator[tuple[str, NDArray[np.float64]]]:

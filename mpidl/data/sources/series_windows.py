@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -400,43 +400,46 @@ def _order_kept_steps(
     """Order all steps; or only the kept ones, if others have invalid times, as after a blow-up."""
     order = partial(order_runs, where=where, span=span, gaps=windows.gaps, group=windows.group)
     try:
-        return _order_used_steps(source, windows, is_kept, order)
+        steps = order(source)
     except DataError:
-        if is_kept is None or is_kept.all() or not is_kept.any() or windows.thinning:
+        if is_kept is None or is_kept.all() or not is_kept.any():
             raise
+    else:
+        return _thin_steps(source, steps, windows, is_kept)
     kept = np.flatnonzero(is_kept)
     steps = order(subset(source, kept))
     rows = kept[steps.list_rows()]
-    holes = np.flatnonzero(np.diff(np.cumsum(~is_kept)[rows])) + 1
-    return replace(steps, rows=rows, stops=np.union1d(steps.stops, holes))
+    stride = windows.thinning[1] if windows.thinning else 1
+    holes = np.flatnonzero(np.abs(np.diff(np.cumsum(~is_kept)[rows])) >= stride) + 1
+    plan = msgspec.structs.replace(steps.plan, thinning=windows.thinning)
+    return replace(steps, rows=rows, stops=np.union1d(steps.stops, holes), plan=plan)
 
 
-def _order_used_steps(
-    source: Source,
-    windows: Windows,
-    is_kept: NDArray[np.bool_] | None,
-    order: Callable[[Source], Steps],
+def _thin_steps(
+    source: Source, steps: Steps, windows: Windows, is_kept: NDArray[np.bool_] | None
 ) -> Steps:
-    """Order the steps, or every nth of each run if `windows.thinning` applies."""
+    """Return every nth step of each run, if `windows.thinning` applies."""
     if windows.thinning is None:
-        return order(source)
+        return steps
     first, stride = windows.thinning
-    if windows.trained_step:
-        steps = order(source)
-        if not is_same_step((steps.plan.step or 0) * stride, windows.trained_step):
-            return steps
+    step = windows.trained_step
+    if step and not is_same_step((steps.plan.step or 0) * stride, step):
+        return steps
     runs, positions, _ = number_steps(source)
     offsets = np.minimum(first, np.bincount(runs) - 1)
     if is_kept is not None:  # a range may count from the end of each run
         offsets[runs[is_kept]] = positions[is_kept] % stride
-    used = np.flatnonzero(positions % stride == offsets[runs])
-    steps = order(subset(source, used))
-    return replace(
-        steps,
-        rows=used[steps.list_rows()],
-        plan=msgspec.structs.replace(steps.plan, thinning=windows.thinning),
-        notes=(*steps.notes, f"the windows take one of every {stride} steps of the files"),
-    )
+    note = f"the windows take one of every {stride} steps of the files"
+    if windows.gaps in ("skip", "insert"):  # a missing row would lengthen a step only slightly
+        _, gaps, _ = _find_gaps(source, steps, *_read_step_times(source, steps), windows, 1)
+        ends = np.append(gaps.uneven, gaps.long)
+        if len(ends):
+            stops = np.union1d(steps.stops, ends)
+            steps = replace(steps, stops=stops, has_guessed_ends=True)
+            note += f", and end at the {len(ends):,} gap(s) in them"
+    steps = steps.select((positions % stride == offsets[runs])[steps.list_rows()])
+    plan = msgspec.structs.replace(steps.plan, thinning=windows.thinning)
+    return replace(steps, plan=plan, notes=(*steps.notes, note))
 
 
 def count_within(marked: Indices, firsts: Indices, length: int) -> Indices:

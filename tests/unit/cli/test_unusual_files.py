@@ -110,7 +110,11 @@ def test_look_scans_all_similar_arrays_up_to_a_limit(run, pattern, monkeypatch):
 @pytest.mark.parametrize("key", ["group", "trajectory", "row"])
 def test_a_series_column_is_no_place_in_the_files(run, key):
     for year in (2020, 2021, 2022):
-        rows = [f"{year}-{m:02}-01,{k},{year + m / 16}\n" for m in range(1, 13) for k in "abc"]
+        rows = [
+            f"{year}-{m:02}-01,{k},{year + m / 16 + ord(k) / 1e4}\n"
+            for m in range(1, 13)
+            for k in "abc"
+        ]
         Path(f"{year}.csv").write_text(f"date,{key},level\n" + "".join(rows))
     options = "--feature level --label level --frames 2 --ahead 1 --split 0.8,0.2"
     run(f"shard 2020.csv 2021.csv 2022.csv {options} --out data")

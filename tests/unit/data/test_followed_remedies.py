@@ -157,11 +157,11 @@ def test_a_null_in_a_list_is_a_missing_value(shell, kind):
     np.testing.assert_array_equal(read_all("data")["x"], [[1, 2], [3, np.nan], [4, 5]])
 
 
-def test_a_lead_time_in_a_table_ends_the_warning(shell):
+def test_a_lead_time_in_a_table_allows_uneven_steps(shell):
     leads = np.geomspace(0.01, 1, 60)
     write_table(time=np.cumsum(leads) - leads, a=draw(60), lead=leads, y=draw(1, 60)[0])
     command = "shard a.csv --frames 3 --ahead 1 --overwrite --out data --feature a"
-    assert "add it with --feature" in shell(command)
+    assert "add it with --feature" in shell(command, fails=True)
     assert "lead times" not in shell(f"{command} --feature lead")
 
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl import load_model
+from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ShapeError
 from tests.support.commands import configure
 from tests.support.data.opened import read_all
@@ -61,11 +62,9 @@ def test_a_label_that_is_no_class_names_its_file(shell):
     assert ", 1.h5: 'y' of sample 1 " in message
 
 
-@pytest.mark.parametrize(
-    ("report", "fails"), [("report {row} of the station", True), ("{weather}", False)]
-)
+@pytest.mark.parametrize("report", ["report {row} of the station", "{weather}"])
 @pytest.mark.parametrize("stations", [1, 2])
-def test_repeated_times_are_dropped_as_advised(shell, report, fails, stations):
+def test_repeated_times_are_dropped_as_advised(shell, report, stations):
     pytest.importorskip("pandas")
     lines = ["time,station,volume,report"]
     for time in range(120):
@@ -76,7 +75,7 @@ def test_repeated_times_are_dropped_as_advised(shell, report, fails, stations):
     Path("a.csv").write_text("\n".join(lines))
     command = "shard a.csv --feature time --label volume --frames 3 --ahead 1 --overwrite --out d"
     command += " --read station=series" * (stations > 1)
-    call = re.search(r"call (\S+\(.*?\)) in a function", shell(command, fails or stations > 1))[1]
+    call = re.search(r"call (\S+\(.*?\)) in a function", shell(command, fails=True))[1]
     function = f"import pandas\ndef read(path):\n    return pandas.read_csv(path).{call}\n"
     Path("readers.py").write_text(function)
     assert "warning" not in shell(f"{command} --open readers.py:read")
@@ -140,12 +139,11 @@ WINDOWS = "--feature wind --label load --frames 5 --overwrite --out data"
 )
 def test_a_time_that_restarts_in_each_file(shell, name, suffix):
     command = f"shard {write_series(name, suffix)} {WINDOWS}"
-    option = re.search(r"warning: .* 12 of 116 windows .* add (--read file=\w+)", shell(command))[1]
-    assert count_joined("data") == 12
-    assert "warning" not in shell(f"{command} {option}")
-    assert count_joined("data") == 0
+    assert "warning" not in shell(command)
+    assert count_joined("data") == 0 and load_manifest("data").samples == 4 * 26
     write_series(name, suffix, restarts=False)
-    assert "starts again" not in shell(command)
+    shell(command)
+    assert count_joined("data") == 12
 
 
 def test_the_hour_of_consecutive_days_is_no_restart(shell):
@@ -155,18 +153,15 @@ def test_the_hour_of_consecutive_days_is_no_restart(shell):
     assert "starts again" not in shell(f"shard 1.csv 2.csv 3.csv {WINDOWS}")
 
 
-def test_a_prediction_warns_of_joined_runs(shell):
+def test_a_prediction_joins_no_runs(shell):
     files = write_series("Time_[s]", "csv")
     shell(f"shard {files} {WINDOWS}")
     shell(f"train {configure(Path.cwd())} --set train.global_batch=4")
-    command = f"predict run {files} --overwrite --out p.npz"
-    option = re.search(r"warning: .* add (--read file=\w+)", shell(command))[1]
-    assert "starts again" not in shell(f"{command} {option}")
+    shell(f"predict run {files} --out p.npz")
     assert len(np.load("p.npz")["value"]) == 4 * 26
 
 
-def test_windows_that_cross_a_group(shell):
-    command = f"shard {write_series('angle', 'csv')} {WINDOWS} --split 0.75,0.25 --group file"
-    option = re.search(r"warning: .*(--read file=\w+)", shell(command))[1]
-    assert "warning" not in shell(f"{command} {option}")
+@pytest.mark.parametrize("option", ["", "--rows-as-steps"])
+def test_no_window_crosses_a_group(shell, option):
+    shell(f"shard {write_series('angle', 'csv')} {WINDOWS} --split 0.75,0.25 --group file {option}")
     assert count_joined("data/train") == 0

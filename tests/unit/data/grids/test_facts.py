@@ -45,14 +45,15 @@ def save_series(kind):
     return time
 
 
-@pytest.mark.ci("nights-hole-source_time valid_time", "None-adaptive-source_time")
+@pytest.mark.ci("nights --rows-as-steps-hole-source_time valid_time", "None-adaptive-source_time")
 @pytest.mark.parametrize(
     ("trained", "given", "at_next_row"),
     [
         ("regular", "nights", ""),
         ("regular", "adaptive", "source_time"),
-        ("nights", "hole", "source_time valid_time"),
-        ("adaptive", "adaptive", "source_time valid_time"),
+        ("nights --rows-as-steps", "hole", "source_time valid_time"),
+        ("adaptive --rows-as-steps", "adaptive", "source_time valid_time"),
+        ("adaptive", "adaptive", "source_time"),
         ("adaptive --skip-gaps", "adaptive", ""),
         (None, "hole", ""),
         (None, "nights", "source_time valid_time"),
@@ -62,7 +63,7 @@ def save_series(kind):
 def test_the_time_of_a_forecast_before_a_long_step(trained, given, at_next_row, monkeypatch):
     if trained is None:  # as in 0.9.0
         monkeypatch.setattr("mpidl.train.state.facts._spans_long_steps", lambda *_: None)
-    kind, _, options = (trained or given).partition(" ")
+    kind, _, options = (trained or f"{given} --rows-as-steps").partition(" ")
     save_series(kind)
     command(f"shard {kind}.nc {FORECAST} {options} --out data")
     train("mlp", "optim.lr = 1e-4")
@@ -87,7 +88,7 @@ def test_the_time_of_a_forecast_before_a_long_step(trained, given, at_next_row, 
 def test_missing_training_rows_keep_the_lead_time(ignores, missing, lead, monkeypatch):
     monkeypatch.setitem(STEPS, "gaps", np.diff(np.delete(np.arange(65.0), missing)))
     save_series("gaps")
-    command(f"shard gaps.nc {FORECAST} --out data")
+    command(f"shard gaps.nc {FORECAST} --rows-as-steps --out data")
     train("mlp", f"data.ignore_rare_gaps = {ignores}; optim.lr = 1e-4")
     time = save_series("hole")
     last = np.diff(time).argmax()

@@ -182,16 +182,12 @@ def test_files_that_label_each_other_keep_their_order(name):
     np.testing.assert_array_equal(read("data")["x_label"], read("data")["x"][::-1])
 
 
-def test_patterns_warn_of_decimals_and_hidden_folders(capfd):
-    for path in ("a/u_0.25.h5", "a/u_0.5.h5", ".old/u_0.5.h5"):
+def test_patterns_skip_hidden_folders(capfd):
+    for path in ("a/u_0.5.h5", ".old/u_0.5.h5"):
         write_plain(path, "t", 1)
-    command(f"index a/u_0.25.h5 a/u_0.5.h5 {FORECAST} --out listed")
-    assert not list_warnings(capfd)
-    command(f"index 'a/u_*.h5' {FORECAST} --out matched")
-    assert "decimal" in list_warnings(capfd)[0]
-    command("index '*/u_0.5.h5' --out hidden")
-    assert ".old" in list_warnings(capfd)[0]
-    command("index '[!.]*/u_0.5.h5' --out visible")
+    for pattern, folder in {"*": "a", "**": "a", ".*": ".old", ".old/../a": "a"}.items():
+        command(f"index '{pattern}/u_0.5.h5' --overwrite --out data")
+        assert [Path(s.file).parent.name for s in load_manifest("data").shards] == [folder]
     assert not list_warnings(capfd)
 
 
@@ -226,8 +222,7 @@ def test_longitudes_cross_the_meridian(name, capfd):
     assert_same(read_labeled("data", "t"), array.sel(lon=[300, 330, 0, 30, 60]))
     assert not list_warnings(capfd)
     command(f"{name} a.nc --feature t --sel lon=-60:60 --out half")
-    assert read_labeled("half", "t").lon.values.tolist() == [0, 30, 60]
-    assert "lon=300:60" in list_warnings(capfd)[0]
+    assert read_labeled("half", "t").lon.values.tolist() == [300, 330, 0, 30, 60]
 
 
 @pytest.mark.parametrize("text", ["-992.5560951,", "-992.5560951:-992.5560951"])
@@ -250,10 +245,10 @@ def test_every_sixth_hour_forms_a_series(name, capfd):
 
 
 @pytest.mark.core
-def test_short_steps_are_counted(capfd):
+def test_windows_skip_short_steps(capfd):
     save("a.nc", t=weather(steps=48, hours=1)[[0, 6, 12, 18, 23, 24, 30, 36, 42]])
     command(f"index a.nc {FORECAST} --out data")
-    assert "2 of 7" in list_warnings(capfd)[0]
+    assert "skipped 2 of 7" in capfd.readouterr().err
 
 
 def test_an_order_given_with_like_stays(capfd):

@@ -177,8 +177,9 @@ def test_forecasts_have_initial_and_valid_times():
     train_forecast(weather())
     new = weather(steps=12).drop_isel(time=[7])
     out = predict("--output forecast:3", t=new)
-    np.testing.assert_array_equal(out.initial_time, new.time[1:])
-    np.testing.assert_array_equal(out.source_time, new.time[1:] + 6 * HOUR)
+    initial = np.delete(new.time.values, [0, 7])  # the step after the gap has no predecessor
+    np.testing.assert_array_equal(out.initial_time, initial)
+    np.testing.assert_array_equal(out.source_time, initial + 6 * HOUR)
     np.testing.assert_array_equal(out.valid_time, out.initial_time + out.step.astype(int) * HOUR)
 
 

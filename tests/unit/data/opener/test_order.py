@@ -1,4 +1,4 @@
-"""Doubtful orders and pairings get a warning, and refused layouts a remedy."""
+"""Doubtful orders and pairings are resolved or refused, with a remedy."""
 
 from pathlib import Path
 
@@ -34,9 +34,9 @@ def write_steps(name, unit="group"):
 @pytest.mark.parametrize("notation", NOTATIONS)
 def test_steps_that_are_named_by_their_time(shell, notation, unit):
     command = f"{write_steps(NOTATIONS[notation], unit)} --sample-per {unit}"
-    assert "--read name=time" in shell(command)
-    assert "is read before" not in shell(f"{command} --read name=time")
-    np.testing.assert_array_equal(read_all("data")["u"][:, 0, 0], np.arange(2, 25) + 0.5)
+    for option in "", "--read name=time":
+        assert "warning" not in shell(f"{command} {option}")
+        np.testing.assert_array_equal(read_all("data")["u"][:, 0, 0], np.arange(2, 25) + 0.5)
 
 
 def test_a_model_sorts_new_steps_by_their_names(shell):
@@ -53,7 +53,7 @@ def test_counted_steps_get_no_warning(shell, pattern):
 
 def test_nodes_are_not_taken_for_steps_in_silence(shell):
     command = write_steps(str)
-    assert "--sample-per group" in shell(command)
+    assert "--sample-per group" in shell(command, fails=True)
     assert "warning" not in shell(f"{command} --axes time,channel")
     assert "warning" not in shell(f"{command} --sample-per group --axes node,channel")
 

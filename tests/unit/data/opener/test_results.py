@@ -106,7 +106,7 @@ def test_files_with_different_variables_are_merged(shell):
 )
 def test_a_time_that_does_not_order_the_steps(shell, line, options):
     windows = "--feature x --label x --frames 1 --ahead 1 --overwrite"
-    assert options.split()[1] in shard(shell, line, windows)
+    assert options.split()[1] in shard(shell, line, windows, fails=True)
     shard(shell, line, f"{windows} {options}")
     stored = read_all("data")
     np.testing.assert_array_equal(stored["x_past"].ravel() - 10, stored["x"].ravel())

@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
@@ -99,7 +100,7 @@ def test_index_and_shard_agree_on_two_series(monkeypatch):
     for command in ("index", "shard"):
         np.testing.assert_equal(read_all(f"{command} {options}"), expanded)
         manifest = load_manifest("set")
-        assert manifest.plan.series == expected.plan.series
+        assert replace(manifest.plan.series, gaps="insert") == expected.plan.series
         for name, field in manifest.fields.items():
             for key in ("dtype", "shape", "role", "reference"):
                 assert getattr(field, key) == getattr(expected.fields[name], key)

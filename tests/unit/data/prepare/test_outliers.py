@@ -77,7 +77,7 @@ def test_the_next_job_publishes_what_an_earlier_release_has_hidden(capsys):
         (1e18, "nu", "", "--isel sample=:14,15:"),
         (1e18, "nu", "--rows 7:", "--isel sample=:14,15:"),
         (1e18, "run", "--frames 2 --read run=series", "--sel run=:1,3:"),
-        (1e18, "run", "--frames 2", "--read run=series"),
+        (1e18, "run", "--frames 2", "--sel run=:1,3:"),
         (1e18, "run", "good", "without flow;"),
     ],
 )
@@ -191,9 +191,8 @@ def test_the_remedy_for_windows_omits_the_large_step(layout, options, has_positi
 
 
 @pytest.mark.parametrize("frames", ["", "--frames 2"])
-def test_a_selection_that_counts_steps_instead_of_trajectories_warns(frames, capsys):
+def test_a_selection_of_samples_counts_trajectories(frames):
     np.savez("flow", u=np.arange(30.0).repeat(20 * 4).reshape(30, 20, 4))
-    line = f"shard flow.npz --axes sample,time,x {frames} --isel sample=20:40 --out second"
+    line = f"shard flow.npz --axes sample,time,x {frames} --isel sample=1:2 --out second"
     assert main(line.split()) == 0
-    assert ("the second is --isel sample=20:40" in capsys.readouterr().err) == bool(frames)
-    assert (read_dataset("second")[0]["u"] == 1).all() == bool(frames)
+    assert (read_dataset("second")[0]["u"] == 1).all()

@@ -132,7 +132,7 @@ def test_no_sample_reaches_over_a_gap() -> None:
     source = make({"date": ("date", DAY * np.array(days))})
     found = windows_of(source, 3)
     assert [1, 2, 3] in found and [4, 5, 6] in found and [2, 3, 4] not in found
-    assert "1 long gap(s)" in order_steps(source, "a table").notes[0]
+    assert "1 long gap(s)" in cut_series(source, Windows(3), "a table").notes[0]
 
 
 def test_weekends_are_no_gaps() -> None:

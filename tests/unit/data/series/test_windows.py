@@ -109,7 +109,7 @@ def test_a_trained_model_sees_the_series_to_its_end(table: Source) -> None:
         .reference
     )
     windows = Windows.known([{}, trained])
-    assert windows == Windows(4, 2, within=False, is_trained_on_labels=True)
+    assert windows == Windows(4, 2, within=False, is_trained_on_labels=True, gaps=None)
     assert Windows.known([{}]) is None
     source = cut_series(table, windows, "a.csv", targets=False)
     assert source.samples == STEPS - 3 and source.number(source.samples - 1) == STEPS - 1

@@ -95,9 +95,9 @@ FORECAST = "--feature u --label u --frames 2 --ahead 1"
 def test_windows_across_missing_steps_are_counted_or_dropped(name, capfd):
     steps = np.delete(np.arange(60), [7, 8, 20])
     save("a.nc", u=numbered(steps))
-    command(f"{name} a.nc {FORECAST} --out all")
-    assert "4 of" in (said := capfd.readouterr().err) and "--skip-gaps" in said
-    command(f"{name} a.nc {FORECAST} --skip-gaps --out some")
+    command(f"{name} a.nc {FORECAST} --rows-as-steps --out all")
+    command(f"{name} a.nc {FORECAST} --out some")
+    assert "skipped 4 of 55" in capfd.readouterr().err
     whole = [window for window in windows("all") if window[2] - window[0] == 2]
     assert windows("some") == whole and len(whole) == len(steps) - 6
 
@@ -140,18 +140,18 @@ def test_a_table_is_selected_and_split_by_date():
     assert read("data/test")["label"].ravel().tolist() == list(range(31, 60))
 
 
-def test_files_out_of_order_are_named(capfd):
+def test_files_out_of_order_are_sorted(capfd):
     for number in (2, 10):
         with h5py.File(f"out_{number}.h5", "w") as file:
             file["u"] = numbered(range(number, number + 8)).values
     command(f"index out_10.h5 out_2.h5 {FORECAST} --axes time,y,x --out a")
-    assert "warning: out_10.h5" in capfd.readouterr().err
     command(f"index 'out_*.h5' {FORECAST} --axes time,y,x --out b")
     assert "warning" not in capfd.readouterr().err and windows("b")[0] == [2, 3, 4]
+    assert windows("a") == windows("b")
     save("early.nc", u=numbered(range(5)))
     save("late.nc", u=numbered(range(5, 9)))
     command(f"index late.nc early.nc {FORECAST} --out c")
-    assert "warning: late.nc" in capfd.readouterr().err
+    assert "note: late.nc" in capfd.readouterr().err
 
 
 @pytest.mark.ci("*-index")
