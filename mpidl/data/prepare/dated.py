@@ -14,7 +14,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.plan import OPEN, AxisPick
+from mpidl.data.schema.plan import OPEN, AxisPick, GapRule
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import to_utf8
 from mpidl.data.sources.layout.dates import (
@@ -56,13 +56,13 @@ def _read_columns(source: Source, where: str) -> Times | None:
 
 
 def select_samples(
-    source: Source, steps: Source, picks: Sequence[AxisPick], where: str, *, joins_files: bool
+    source: Source, steps: Source, picks: Sequence[AxisPick], where: str, gaps: GapRule
 ) -> NDArray[np.bool_]:
     """Return a mask of the `steps` that all `picks` select.
 
     Args:
         steps: `source`, with a sample for each time step if its samples are trajectories.
-        joins_files: Whether files without times continue each other.
+        gaps: See `SeriesPlan`.
     """
     is_kept = np.ones(steps.samples, np.bool_)
     for pick in picks:
@@ -73,7 +73,7 @@ def select_samples(
             dimension = replace(dimension, length=source.samples)
         is_selected = np.isin(numbers, find_positions(pick, dimension, where)[0])
         if pick.by_position and _counts_steps(steps, pick.dimension):
-            is_selected = _select_within_runs(steps, pick, where, joins_files=joins_files)
+            is_selected = _select_within_runs(steps, pick, where, gaps)
         is_kept &= is_selected
     return is_kept
 
@@ -84,11 +84,11 @@ def _counts_steps(source: Source, dimension: str) -> bool:
 
 
 def _select_within_runs(
-    steps: Source, pick: AxisPick, where: str, *, joins_files: bool
+    steps: Source, pick: AxisPick, where: str, gaps: GapRule
 ) -> NDArray[np.bool_]:
     """Return a mask of the steps that --isel selects if it counts within each run."""
-    runs, positions, has_open_files = number_steps(steps)
-    if has_open_files and not joins_files and not pick.text.startswith("::"):
+    runs, positions, has_open_files = number_steps(steps, gaps)
+    if has_open_files and not pick.text.startswith("::"):
         raise DataError(
             f"{pick.written} may count within each file or through all, since they have no times",
             file=where,

@@ -238,8 +238,7 @@ class _Planner:
             return None, []
         with together(context, "selecting the samples"):
             steps = self.as_steps(source)
-            joins_files = self._choose_gap_rule(steps) == "ignore"
-            is_kept = select_samples(source, steps, picks, self.where, joins_files=joins_files)
+            is_kept = select_samples(source, steps, picks, self.where, self._choose_gap_rule(steps))
         if not self._choice.skip_empty:
             return is_kept, []
         numbers = np.flatnonzero(is_kept)

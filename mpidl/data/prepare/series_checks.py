@@ -50,7 +50,8 @@ def _may_alternate(steps: Source, group: str) -> bool:
     folder = Path(steps.places.blocks.paths[0])
     if not (folder / NAME).exists():
         return False
-    return not load_manifest(folder).origins and not any(read_run_columns(steps, group))
+    has_order = any(read_run_columns(steps, group)) or has_time_column(steps)
+    return not (has_order or load_manifest(folder).origins)
 
 
 def _read_scalar_features(steps: Source) -> Iterator[NDArray[Any]]:

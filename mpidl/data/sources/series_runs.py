@@ -67,8 +67,7 @@ def order_runs(source: Source, where: str, span: int, gaps: GapRule | None, grou
     steps = order_steps(source, where)
     if span > 1 and not steps.plan.within:
         steps = _separate_runs(source, steps, span, gaps, group)
-        if gaps not in (None, "ignore") and steps.clock is None:
-            steps = _end_at_files(source, steps)
+        steps = _end_at_files(source, steps, gaps)
     if span == 1 or gaps == "ignore" or steps.clock is not None:
         return steps
     error = _doubt_names(source, steps, where) or _doubt_unused_time(source, steps, where)
@@ -78,7 +77,7 @@ def order_runs(source: Source, where: str, span: int, gaps: GapRule | None, grou
     return replace(steps, notes=(*steps.notes, *warnings))
 
 
-def number_steps(source: Source) -> tuple[Indices, Indices, bool]:
+def number_steps(source: Source, gaps: GapRule | None) -> tuple[Indices, Indices, bool]:
     """Return each row's run and its position there, and whether files may be further runs.
 
     As for --isel on any other axis, positions follow the stored order instead of the times.
@@ -88,14 +87,14 @@ def number_steps(source: Source) -> tuple[Indices, Indices, bool]:
     except DataError:  # a selection may be meant to remove missing or repeated times
         steps = _in_stored_order(source)
     if not steps.plan.within:
-        steps = _separate_runs(source, steps, 2, "skip", "")
+        steps = _separate_runs(source, steps, 2, gaps, "")
     rows = steps.list_rows()
     series = steps.list_series()
     if steps.clock is not None:
         rows = rows[np.lexsort((rows, series))]
     places = np.argsort(rows)
     positions = np.arange(len(rows)) - np.append(0, steps.stops)[series]
-    has_open_files = steps.clock is None and _end_at_files(source, steps) is not steps
+    has_open_files = _end_at_files(source, steps, gaps) is not steps
     return series[places], positions[places], has_open_files
 
 
@@ -107,7 +106,7 @@ def _separate_runs(
     if steps.clock is not None and not regular_interval(steps.clock, steps.stops):
         steps = _separate_stretches(steps)
     for name, restarts, is_per_file in _find_restarts(source, steps):
-        if is_per_file:
+        if is_per_file and steps.clock is None:
             steps = _end_series(steps, restarts, f"where {name!r} starts again")
         elif gaps != "ignore" and len(restarts):
             reason = f"where {name!r} starts again ({ROWS_AS_STEPS} joins them)"
@@ -159,7 +158,7 @@ def read_run_columns(source: Source, group: str) -> Iterator[tuple[str, Indices]
     for name in dict.fromkeys(filter(None, [group, *named])):
         try:
             distinct, codes = np.unique(_read_cells(source, name), return_inverse=True)
-        except (KeyError, DataError):
+        except (KeyError, TypeError, DataError):  # cells with None cannot be sorted
             continue
         if codes.shape == (source.samples,) and 1 < len(distinct) <= source.samples // 2:
             yield name, codes
@@ -301,10 +300,12 @@ def _follow_counters(source: Source, steps: Steps) -> Steps:
     )
 
 
-def _end_at_files(source: Source, steps: Steps) -> Steps:
+def _end_at_files(source: Source, steps: Steps, gaps: GapRule | None) -> Steps:
     """End the series with each file of several steps, unless a time continues in the next one."""
+    if gaps in (None, "ignore") or steps.clock is not None or steps.plan.within:
+        return steps
     ends = _find_file_changes(source, steps)
-    if not len(ends) or steps.plan.within or len(ends) + len(steps.stops) == steps.stops[-1]:
+    if not len(ends) or len(ends) + len(steps.stops) == steps.stops[-1]:
         return steps
     if read_clock(source) or any(_find_restarts(source, steps)):
         return steps

@@ -365,7 +365,7 @@ def _find_gaps(
         step=step or steps.plan.step,
         gaps=windows.gaps,
         days_off=week.days_off,
-        group=windows.group,
+        group="" if calendar and gaps.interval else windows.group,  # a period, such as the year
     )
     stops = np.union1d(steps.stops, gaps.long)
     has_guessed_ends = steps.has_guessed_ends or len(gaps.long) > 0
@@ -425,7 +425,7 @@ def _thin_steps(
     step = windows.trained_step
     if step and not is_same_step((steps.plan.step or 0) * stride, step):
         return steps
-    runs, positions, _ = number_steps(source)
+    runs, positions, _ = number_steps(source, windows.gaps)
     offsets = np.minimum(first, np.bincount(runs) - 1)
     if is_kept is not None:  # a range may count from the end of each run
         offsets[runs[is_kept]] = positions[is_kept] % stride
