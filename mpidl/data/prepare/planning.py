@@ -324,7 +324,8 @@ class _Planner:
             return notes
         is_ordered = (plan.series and plan.series.order) or self._known or find_time_axes(source)
         is_confirmed = choice.plan.series or choice.rows_as_steps or "sample_per" in choice.reading
-        if not (is_ordered or is_confirmed):
+        # A file or a group that is held out whole cannot be a single step of a window.
+        if not (is_ordered or is_confirmed or choice.split.group in ("file", "group")):
             check_snapshots(source, self.where)
         for name, array in () if is_ordered else plan.arrays.items():
             is_time = array.axes and array.axes[sample_axis(array.axes) or 0] == "time"

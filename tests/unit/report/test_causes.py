@@ -92,9 +92,11 @@ def shard_column(values, options, capsys):
         (["Train", "val"], "--split 0.5,0.5"),
     ],
 )
-def test_a_split_column_that_is_an_input_gets_one_note(values, options, capsys):
+def test_a_split_column_gets_one_note(values, options, capsys):
     text = shard_column(values, f"--label y {options}", capsys)
-    assert text.count("--read c=drop") == 1
+    is_input = len(load_manifest("data/train").fields["features"].columns) > 1
+    assert is_input == (values == range(30) or " c" not in options)
+    assert text.count("--read c=drop" if is_input else "decides the split") == 1
     text = shard_column(values, f"--label y {options} --read c=drop", capsys)
     assert text.count("note:") == text.count("lacks 30 value") == text.count("(label)") == 1
     assert load_manifest("data/train").fields["features"].columns == ("a",)

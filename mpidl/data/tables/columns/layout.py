@@ -335,6 +335,8 @@ class Planner(NamedTuple):
         if plan.role == "other" and self._should_keep(name, plan):
             return f"ignored, as {self._why_not_kept(name, plan)}"
         if plan.role == "other" and not (known.kind or known.role or self.choice.features):
+            if name == self.roles.split_by:
+                return "not an input, as it decides the split"
             word = _feature_word(profile)
             more = f"; to train on it, add --read NAME={word}" if word else ""
             more += " and --missing mean" if more and profile.missing else ""

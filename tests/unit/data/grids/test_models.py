@@ -479,7 +479,7 @@ def test_a_label_file_may_describe_the_same_stations_in_its_own_way(name):
 def test_a_forecast_across_each_night_has_the_time_of_its_label():
     array = weather(steps=20)
     array = array[array.time.dt.hour > 0]
-    train_forecast(array)
+    train_forecast(array, "--rows-as-steps")
     for part in (array, array[:6]):
         np.testing.assert_array_equal(predict(t=part).source_time[:-1], part.time[2:])
 

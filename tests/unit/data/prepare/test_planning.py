@@ -82,7 +82,7 @@ def test_a_split_by_file_shares_no_step(run, command, series):
     splits = [read_dataset(f"data/{name}") for name in ("train", "test")]
     train, test = (np.c_[arrays["x"][..., 0], arrays["y"]] for arrays in splits)
     assert not np.intersect1d(train, test).size
-    assert np.ptp([*train, *test], axis=1).any() != bool(series)
+    assert not np.ptp([*train, *test], axis=1).any()
 
 
 @BOTH

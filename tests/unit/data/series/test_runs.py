@@ -177,6 +177,7 @@ def test_a_model_ends_windows_at_the_groups_of_its_training(shell):
     Path("data").rename("splits")
     Path("splits/train").rename("data")
     shell(f"train {configure(Path.cwd())}")
+    write_table("a.csv", patient=np.array(list("wxyz"))[RUN], u=U)
     write_table("b.csv", u=U)
     for name, count in {"a": 4 * 18, "b": 78}.items():
         shell(f"predict run {name}.csv --out {name}.npz")
