@@ -258,7 +258,7 @@ class Steps:
 
     def select(self, is_used: NDArray[np.bool_]) -> Steps:
         """Return the steps of a mask."""
-        stops = np.unique(np.cumsum(is_used)[self.stops - 1])
+        stops = np.unique(np.cumsum(is_used, dtype=np.int64)[self.stops - 1])
         return replace(
             self,
             rows=self.list_rows()[is_used],

@@ -198,7 +198,8 @@ def is_dated(source: Source, steps: Steps) -> bool:
 def _is_evenly_spaced(steps: Steps) -> bool:
     assert steps.clock is not None
     intervals = np.diff(steps.clock)[is_inside(steps.clock, steps.stops)]
-    return np.isclose(intervals, regular_interval(steps.clock, steps.stops), rtol=0.1).mean() > 0.8
+    is_regular = np.isclose(intervals, regular_interval(steps.clock, steps.stops), rtol=0.1)
+    return bool(is_regular.mean() > 0.8)
 
 
 def _separate_stretches(steps: Steps) -> Steps:

@@ -279,7 +279,7 @@ def cut_series(
         firsts = _place_windows(stops, used, span, stride)
         # A sample is known by the row of its last input step, and it needs a label.
         lacks_row = is_inserted[firsts + windows.frames - 1] | is_inserted[firsts + span - 1]
-        return firsts[(count_within(omitted, firsts, span) == 0) & ~lacks_row]
+        return np.asarray(firsts[(count_within(omitted, firsts, span) == 0) & ~lacks_row])
 
     notes += _check_lengths(source, steps, used, span, where)
     firsts = place(steps.stops)
@@ -382,7 +382,8 @@ def _check_loss(
     kind = "missing or additional" if len(gaps.short) else "missing"
     count = f"{total - kept:,} of {total:,} windows"
     if kept >= (MIN_KEPT * total if windows.limits_loss else 1):
-        return [f"skipped {count}, which span {kind} time steps"]
+        hint = f" ({ROWS_AS_STEPS} keeps them)" * windows.limits_loss
+        return [f"skipped {count}, which span {kind} time steps{hint}"]
     ways = [f"{ROWS_AS_STEPS} counts each row as one step, as for trading days"]
     if gaps.counts.any() and can_insert(source):
         ways.insert(0, "--missing mean inserts the steps without values")

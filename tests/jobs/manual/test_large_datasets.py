@@ -18,6 +18,9 @@ def test_a_forecast_in_place(terminal, index, script):
         with h5py.File(terminal.folder / f"era5-{number}.nc", "w") as file:
             file["t2m"] = np.tile(steps, (3, 8))  # a short last axis must not be taken for channels
             file["t2m"].attrs["scale_factor"] = 0.5
+            file["time"] = steps.ravel()
+            file["time"].make_scale("time")
+            file["t2m"].dims[0].attach_scale(file["time"])
     assert "7,993 samples" in terminal.run(index)
     check = "assert (batch['t2m'] - batch['t2m_past'][:, 1] == 3).all()"
     terminal.python(script, f"{check} and past.shape[1:] == (2, 3, 8)")
