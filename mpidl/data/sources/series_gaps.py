@@ -30,7 +30,7 @@ NO_STEPS = np.empty(0, np.int64)
 
 
 @dataclass(frozen=True)
-class Gaps:
+class UnevenSteps:
     """The unusual intervals within series, each given by the position of the step after it.
 
     Attributes:
@@ -53,7 +53,7 @@ class Gaps:
         return self.short if self.skips is None else np.union1d(self.skips, self.short)
 
 
-NO_GAPS = Gaps(NO_STEPS, None, NO_STEPS, NO_STEPS)
+NO_GAPS = UnevenSteps(NO_STEPS, None, NO_STEPS, NO_STEPS)
 
 
 def find_long_gaps(times: NDArray[Any], stops: Indices) -> Indices:
@@ -67,7 +67,7 @@ def find_long_gaps(times: NDArray[Any], stops: Indices) -> Indices:
 
 def find_gaps(
     times: NDArray[Any], stops: Indices, long: Indices, week: WorkingWeek, bridged: int
-) -> Gaps:
+) -> UnevenSteps:
     """Classify the intervals between the steps.
 
     Args:
@@ -84,7 +84,7 @@ def find_gaps(
     whole = np.rint(lengths[skips - 1])
     counts = np.where(np.abs(lengths[skips - 1] - whole) < TOLERANCE - 1, whole - 1, 0)
     short = np.flatnonzero(inside & (lengths > 0) & (lengths < 1 / SKIP)) + 1
-    return Gaps(long, skips, counts.astype(np.int64), short, interval)
+    return UnevenSteps(long, skips, counts.astype(np.int64), short, interval)
 
 
 def can_insert(source: Source) -> bool:
@@ -122,8 +122,8 @@ class Insertion:
 
 
 def insert_steps(
-    steps: Steps, times: NDArray[Any], gaps: Gaps, week: WorkingWeek, span: int
-) -> tuple[Steps, NDArray[Any], Gaps, Insertion]:
+    steps: Steps, times: NDArray[Any], gaps: UnevenSteps, week: WorkingWeek, span: int
+) -> tuple[Steps, NDArray[Any], UnevenSteps, Insertion]:
     """Return the steps, their times and the remaining gaps after inserting the missing steps.
 
     No window reaches across `span` missing steps, so a longer gap gets only that many.

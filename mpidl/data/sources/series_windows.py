@@ -23,14 +23,19 @@ from mpidl.data.schema.windows import StoredWindows
 from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.layout.dates import read_clock
 from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
-from mpidl.data.sources.layout.skipped_steps import DAY, WorkingWeek, usual_interval
+from mpidl.data.sources.layout.skipped_steps import (
+    DAY,
+    WorkingWeek,
+    regular_interval,
+    usual_interval,
+)
 from mpidl.data.sources.layout.trajectories import as_time_steps
 from mpidl.data.sources.selection import reordered, subset, without_fields
 from mpidl.data.sources.series_gaps import (
     LONG,
     NO_GAPS,
     NO_STEPS,
-    Gaps,
+    UnevenSteps,
     can_insert,
     find_gaps,
     find_long_gaps,
@@ -242,7 +247,7 @@ def cut_series(
         is_kept: The steps that windows may contain, in file order; None for all.
 
     Raises:
-        DataError: All series are too short, or their times are missing or duplicated.
+        DataError: The series are too short, or their order is ambiguous.
     """
     windows.check()
     if windows.within:
@@ -256,12 +261,12 @@ def cut_series(
     labeled = targets and "label" in roles.values()
     span = windows.frames + (windows.ahead if labeled else 0)
     stride = windows.stride or (1 if labeled or not targets else windows.frames)
-    steps = _order_kept_steps(source, windows, span, is_kept, where)
+    steps = _order_kept_steps(source, windows, is_kept, where)
     line = _in_order(source, steps)
     used = range(int(steps.stops[-1]))[slice(*selected)]
     times, calendar = _read_step_times(source, steps)
     steps, gaps, week = _find_gaps(source, steps, times, calendar, windows, span)
-    interval = 0.0 if times is None else usual_interval(times, steps.stops)
+    interval = 0.0 if times is None else _choose_interval(times, steps.stops, windows)
     notes: list[str] = []
     is_inserted = np.zeros(steps.stops[-1], np.bool_)
     if windows.gaps == "insert" and source.missing and gaps.counts.any() and span > 1:
@@ -288,12 +293,8 @@ def cut_series(
         if windows.gaps or (source.plan or OPEN).skips_gaps:
             notes += _check_loss(source, gaps, windows, len(firsts), len(even), where)
             firsts = even
-        elif len(even) < len(firsts):
-            text = (
-                f"{len(firsts) - len(even):,} of {len(firsts):,} windows span missing or "
-                "additional time steps, because the model counts each row as one step"
-            )
-            notes.append(WarningText(text))
+        else:
+            notes += _warn_of_uneven_windows(len(firsts), len(even))
     if not len(firsts):
         what = f"the options leave no {span:,} consecutive steps, which a sample needs"
         raise DataError(what, file=where, option="--frames", remedy="select or keep more steps")
@@ -303,15 +304,11 @@ def cut_series(
         ordered = WindowPlaces(steps.list_rows(), steps.stops, used, *timing)
         places = replace(source.places, windows=ordered, calendar=calendar)
         source = replace(source, places=replace(places, ids=(*places.ids, *_key_columns(steps))))
-    source = replace(source, notes=(*source.notes, *notes))
-    last = firsts + windows.frames - 1
-    rows = last if steps.rows is None else steps.rows[last]
-    if not targets:
-        order = np.argsort(rows, kind="stable")
-        firsts, rows = firsts[order], rows[order]
     kept = {name: role for name, role in roles.items() if labeled or role != "label"}
     cut = WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept)
-    return _described(source, cut, rows, steps)
+    if not targets:
+        cut = cut.of(np.argsort(steps.list_rows()[firsts + windows.frames - 1], kind="stable"))
+    return _described(replace(source, notes=(*source.notes, *notes)), cut, steps)
 
 
 def _in_order(source: Source, steps: Steps) -> Source:
@@ -334,6 +331,12 @@ def _read_step_times(source: Source, steps: Steps) -> tuple[NDArray[Any] | None,
     return steps.clock, "standard" if is_dated(source, steps) else ""
 
 
+def _choose_interval(times: NDArray[Any], stops: Indices, windows: Windows) -> float:
+    """Return the time between a window's steps, which missing rows must not lengthen."""
+    is_even = windows.gaps in ("skip", "insert")
+    return (is_even and regular_interval(times, stops)) or usual_interval(times, stops)
+
+
 def _find_gaps(
     source: Source,
     steps: Steps,
@@ -341,7 +344,7 @@ def _find_gaps(
     calendar: str,
     windows: Windows,
     span: int,
-) -> tuple[Steps, Gaps, WorkingWeek]:
+) -> tuple[Steps, UnevenSteps, WorkingWeek]:
     """Return the steps with their series divided at long gaps, and the other gaps."""
     counts_days = any("day" in name.lower() for name in steps.plan.order)
     week = WorkingWeek(DAY if calendar else float(counts_days))
@@ -359,7 +362,7 @@ def _find_gaps(
             f"{len(gaps.long):,} long gap(s) in {', '.join(map(repr, steps.plan.order))}, of over "
             f"{LONG:g} times the usual step, divide the series: windows end there",
         )
-    step = None if steps.clock is None else usual_interval(steps.clock, steps.stops) or None
+    step = None if steps.clock is None else _choose_interval(steps.clock, steps.stops, windows)
     plan = msgspec.structs.replace(
         steps.plan,
         step=step or steps.plan.step,
@@ -373,8 +376,16 @@ def _find_gaps(
     return steps, gaps, week
 
 
+def _warn_of_uneven_windows(total: int, even: int) -> list[str]:
+    text = (
+        f"{total - even:,} of {total:,} windows span missing or additional time steps, because "
+        "the model counts each row as one step"
+    )
+    return [WarningText(text)] if even < total else []
+
+
 def _check_loss(
-    source: Source, gaps: Gaps, windows: Windows, total: int, kept: int, where: str
+    source: Source, gaps: UnevenSteps, windows: Windows, total: int, kept: int, where: str
 ) -> list[str]:
     """Return a note on the windows that uneven steps cost; raise an error if these are too many."""
     if kept >= total:
@@ -396,9 +407,10 @@ def _check_loss(
 
 
 def _order_kept_steps(
-    source: Source, windows: Windows, span: int, is_kept: NDArray[np.bool_] | None, where: str
+    source: Source, windows: Windows, is_kept: NDArray[np.bool_] | None, where: str
 ) -> Steps:
     """Order all steps; or only the kept ones, if others have invalid times, as after a blow-up."""
+    span = windows.frames + windows.ahead  # also without labels, since a later row dates a forecast
     order = partial(order_runs, where=where, span=span, gaps=windows.gaps, group=windows.group)
     try:
         steps = order(source)
@@ -448,8 +460,9 @@ def count_within(marked: Indices, firsts: Indices, length: int) -> Indices:
     return marked.searchsorted(firsts + length) - marked.searchsorted(firsts)
 
 
-def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps) -> Source:
-    """Return a `Source` of the windows `cut`; `rows` has the row of each window's last step."""
+def _described(source: Source, cut: WindowedSeries, steps: Steps) -> Source:
+    """Return a `Source` of the windows `cut`, each of which has the number of its last row."""
+    rows = steps.list_rows()[cut.firsts + cut.frames - 1]
     clock = np.arange(float(steps.stops[-1])) if steps.times is None else steps.times
     settings = _describe_windows(cut.frames, cut.ahead if "label" in cut.roles.values() else None)
     known: dict[str, FieldMetadata] = {

@@ -96,9 +96,9 @@ def _list_intervals(times: NDArray[Any], stops: Indices) -> NDArray[np.float64]:
 
 
 def usual_interval(times: NDArray[Any], stops: Indices) -> float:
-    """Return the regular or else the median interval within the runs; 0 if there is none."""
+    """Return the median interval within the runs; 0 if there is none."""
     intervals = _list_intervals(times, stops)
-    return regular_interval(times, stops) or float(np.median(intervals) if len(intervals) else 0)
+    return float(np.median(intervals)) if len(intervals) else 0.0
 
 
 def regular_interval(times: NDArray[Any], stops: Indices) -> float:
