@@ -174,7 +174,7 @@ def _separate_column(
     if len(grouped.stops) == len(steps.stops) + len(changes):  # no value recurs
         return _end_series(steps, changes, reason)
     is_regular = steps.clock is not None and regular_interval(steps.clock, steps.stops)
-    if is_regular and not is_group and is_dated(source, steps):
+    if is_regular and not is_group and has_dates(source, steps):
         return steps  # such as the hourly count "member"
     if len(changes) <= len(codes) * min(INTERLEAVED, 1 / span):
         return _end_series(steps, changes, reason)
@@ -190,7 +190,7 @@ def _separate_column(
     return grouped
 
 
-def is_dated(source: Source, steps: Steps) -> bool:
+def has_dates(source: Source, steps: Steps) -> bool:
     """Return whether the times of the steps are seconds since 1970."""
     return steps.times is not None or bool(source.places and source.places.calendar)
 

@@ -42,7 +42,7 @@ from mpidl.data.sources.series_gaps import (
     insert_steps,
 )
 from mpidl.data.sources.series_order import Steps
-from mpidl.data.sources.series_runs import ROWS_AS_STEPS, is_dated, number_steps, order_runs
+from mpidl.data.sources.series_runs import ROWS_AS_STEPS, has_dates, number_steps, order_runs
 from mpidl.data.sources.source import Roles, Source, WindowedSeries, locate_sample
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import WarningText
@@ -328,7 +328,7 @@ def _read_step_times(source: Source, steps: Steps) -> tuple[NDArray[Any] | None,
         return coordinate.values[steps.list_rows()], coordinate.calendar
     if steps.times is None and source.places is not None:
         return steps.clock, source.places.calendar
-    return steps.clock, "standard" if is_dated(source, steps) else ""
+    return steps.clock, "standard" if has_dates(source, steps) else ""
 
 
 def _choose_interval(times: NDArray[Any], stops: Indices, windows: Windows) -> float:
