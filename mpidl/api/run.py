@@ -482,6 +482,7 @@ def fit(
             task: "classification", "regression", ... (default: inferred from the labels).
             missing: "mean" imputes missing values in x with the mean of their column.
             reading: Options of `mpidl shard` for a file x, as in {"skip_rows": 4, "read": "a=id"}.
+                Arrays and DataFrames take only NAME=anycase or exactcase, with y for the labels.
             partitioned: True if each rank passes a different part of the samples.
             store: False reads x lazily instead of storing a copy, as for a custom step.
             overwrite: Delete an earlier run in `output`.

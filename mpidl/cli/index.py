@@ -38,6 +38,7 @@ class IndexCommand(Command, frozen=True):
             (default: all).
         overwrite: Replace an existing dataset.
         unpack: Apply scale_factor and add_offset while reading.
+        accept_changes: Take shards that you have edited, which differ from their checksums.
     """
 
     ACCESS = Duty(("out",), data=("files",), writes="out", ranks=True)
@@ -53,6 +54,7 @@ class IndexCommand(Command, frozen=True):
     seal_for: Recipients = ()
     plaintext: Plaintext = False
     unpack: bool = True
+    accept_changes: bool = False
 
     def run(self) -> JsonObject:
         """Index the files. Collective."""
@@ -113,6 +115,7 @@ def _options(args: IndexCommand) -> IndexOptions:
         sample=args.sample,
         overwrite=args.overwrite,
         unpack=args.unpack,
+        accept_changes=args.accept_changes,
     )
 
 

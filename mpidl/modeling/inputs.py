@@ -141,7 +141,7 @@ def choose_task(
     is_apart = _find_arguments(manifest, config) is not None
     constants = [] if is_apart or config.task.name == "rollout" else find_constants(stored[0])
     gridded = {name: field for name, field in features.items() if name not in constants}
-    name, options = config.task.decide(config.loss.name, gridded or features, labels)
+    name, options = config.task.decide(config.loss.name, gridded or features, labels, manifest.plan)
     if is_unpaired or _lacks_task(config, name, TaskData(features, labels, "image", where)):
         name, options = CUSTOM_LOSS, config.task._options_for(CUSTOM_LOSS)
     check_loss(name, config.loss.name)

@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 
 from mpidl.data.schema.field import Field
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.errors import ConfigError
 from mpidl.nn import LOSSES
 from mpidl.options import OneOf, Section
@@ -88,15 +89,22 @@ class TaskConfig(Choice, frozen=True):
         return TASKS[task].Options()
 
     def decide(
-        self, loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]
+        self,
+        loss: str,
+        features: Mapping[str, Field],
+        labels: Mapping[str, Field],
+        plan: ReadingPlan | None = None,
     ) -> tuple[str, Any]:
         """Return the name and options of the task for a dataset.
 
         Args:
             loss: Name of the loss, or "auto".
+            plan: How the dataset's files were read.
         """
         if self.name != AUTO:
             return self.name, self.options
+        if loss in (AUTO, "bce") and _are_binary_with_gaps(labels, plan):
+            return "multilabel", self._options_for("multilabel")
         name = _decide(loss, features, labels)
         return name, self._options_for(name)
 
@@ -106,6 +114,15 @@ class TaskConfig(Choice, frozen=True):
         task = TASKS[spec.task](options, spec)
         task.maximized = self.maximize
         return task
+
+
+def _are_binary_with_gaps(labels: Mapping[str, Field], plan: ReadingPlan | None) -> bool:
+    """Return whether the label is a table's columns of 0 and 1, which gaps have made floats."""
+    if plan is None or len(labels) != 1:
+        return False
+    (label,) = labels.values()
+    kinds = {plan.column(name).kind for name in label.columns}
+    return kinds == {"class"} and len(label.shape) == 1 and np.dtype(label.dtype).kind == "f"
 
 
 def _decide(loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from copy import copy
 from itertools import zip_longest
 from typing import Annotated, Any
 
@@ -17,7 +18,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.nn import CrossEntropy, Loss
-from mpidl.nn.losses.base import squeeze
+from mpidl.nn.losses.base import RegressionLoss, squeeze
 from mpidl.options import Fraction, NotNegative, Section
 from mpidl.task.base import Task, TaskData
 from mpidl.task.distill import SoftClasses, SoftLabels
@@ -236,7 +237,7 @@ def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
 class Multilabel(Task):
     """Multi-label classification: several binary labels per sample, from one or more fields.
 
-    Outputs are logits (n, labels) of independent binary decisions.
+    Outputs are logits (n, labels) of independent binary decisions. NaN targets are ignored.
     """
 
     class Options(Section, frozen=True):
@@ -249,6 +250,7 @@ class Multilabel(Task):
         threshold: Fraction = 0.5
 
     losses = ("bce",)
+    leaves_out = True
     soft = SoftLabels
     best = "macro_f1"
     maximize = True
@@ -257,17 +259,6 @@ class Multilabel(Task):
     def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
         where = data.where
         for name, field in data.labels.items():
-            if field.present < 1:
-                raise DataError(
-                    f"the label {name!r} has missing values, which the task 'multilabel' does not "
-                    "support",
-                    file=where,
-                    column=name,
-                    remedy=MessageText(
-                        "remove the samples with missing labels, and ",
-                        Phrase("shard_again", "shard the data again"),
-                    ),
-                )
             if not is_real(field) and (field.classes or 2) > 2:
                 raise DataError(
                     f"the label {name!r} holds numbers up to {(field.classes or 0) - 1}, but the "
@@ -291,6 +282,29 @@ class Multilabel(Task):
                     column=expected.name,
                     remedy=OTHER_DATA,
                 )
+            if manifest.fields[expected.name].present < 1 and not self._has_gaps:
+                raise DataError(
+                    f"the label {expected.name!r} has missing values, but had none in training",
+                    file=where,
+                    column=expected.name,
+                    remedy="omit the samples that lack a label",
+                )
+
+    @property
+    def _has_gaps(self) -> bool:
+        return any(field.present < 1 for field in self.spec.target.fields)
+
+    def loss_of_sample(self, loss: Loss) -> Loss:
+        if self._has_gaps and isinstance(loss, RegressionLoss):  # a custom loss gets NaN
+            fields = self.spec.target.fields
+            loss.present = sum(f.present * math.prod(f.shape) for f in fields) / self.labels
+        return loss
+
+    def loss_of_evaluation(self, loss: Loss) -> Loss:
+        if self._has_gaps and isinstance(loss, RegressionLoss):
+            loss = copy(loss)
+            loss.present = 1.0  # `MultilabelF1.present` has the fraction of the evaluated samples
+        return super().loss_of_evaluation(loss)
 
     @property
     def labels(self) -> int:
@@ -312,7 +326,7 @@ class Multilabel(Task):
 
     def make_metrics(self) -> list[Metric]:
         threshold = min(max(self.options.threshold, 1e-12), 1 - 1e-12)
-        return [MultilabelF1(self.labels, math.log(threshold / (1 - threshold)))]
+        return [MultilabelF1(self.labels, math.log(threshold / (1 - threshold)), self._has_gaps)]
 
     def _select_prediction(self, outputs: Any) -> Any:
         selected = super()._select_prediction(outputs)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Reference
 from mpidl.data.schema.missing import fill_masked
+from mpidl.data.sources.labels import advise_on_twins
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 
@@ -60,6 +62,12 @@ def read_frame(
             f"{error.remedy}. A DataFrame takes no reading options: change this column, or pass "
             'a Parquet file, as in reading={"read": "COLUMN=KIND"}'
         )
+        if error.remedy == advise_on_twins(error.column):
+            exact, either = (repr(shlex.quote(f"{error.column}={w}case")) for w in ("exact", "any"))
+            remedy = (
+                f"add reading={{'read': {exact}}} if letter case tells them apart, or "
+                f"reading={{'read': {either}}} if it does not"
+            )
         raise error.replace(remedy=remedy) from None
     arrays = source.read(0, source.samples)
     if others := [name for name in arrays if name not in ("features", "id")]:

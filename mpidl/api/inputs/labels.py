@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -12,6 +13,8 @@ from numpy.typing import NDArray
 
 from mpidl.api.inputs.arrays import to_numeric_array
 from mpidl.comm.context import Context
+from mpidl.data.schema.categories import find_case_twins, match_spelling, merge_spellings
+from mpidl.data.storage.described.slices import to_class_name
 from mpidl.errors import DataError
 
 LABEL = "label"  # field name, the same as for table files
@@ -32,6 +35,7 @@ class LabelSummary(msgspec.Struct, frozen=True):
         whole: Whether all values are integral.
         one_hot: Whether all labels are one-hot vectors.
         binary: Whether all values are 0 or 1.
+        counts: The number of samples with each of `values`, if they are strings.
     """
 
     count: int
@@ -41,6 +45,7 @@ class LabelSummary(msgspec.Struct, frozen=True):
     whole: bool = True
     one_hot: bool = True
     binary: bool = True
+    counts: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, array: NDArray[Any]) -> LabelSummary:
@@ -49,6 +54,9 @@ class LabelSummary(msgspec.Struct, frozen=True):
         shape = array.shape[1:]
         if not len(array):
             return cls(0)
+        if not shape and kind == "U":
+            words, counts = (a[: MANY + 1].tolist() for a in np.unique(array, return_counts=True))
+            return cls(len(array), kind, shape, tuple(words), counts=tuple(counts))
         if not shape:
             values = np.unique(array[~np.isnan(array)] if real else array)
             whole = not real or bool((values == np.rint(values)).all())
@@ -69,6 +77,7 @@ class Coding:
         real: The labels are regression targets.
         task: The task to train, or "" to infer it from the dataset.
         note: A message for the user about what was inferred.
+        form: Whether letter case tells classes apart; see `ColumnPlan.form`.
     """
 
     classes: tuple[str | bool | int | float, ...] = ()
@@ -76,6 +85,7 @@ class Coding:
     real: bool = False
     task: str = ""
     note: str = ""
+    form: str | None = None
 
     @property
     def names(self) -> tuple[str, ...] | None:
@@ -102,7 +112,15 @@ class Coding:
             return array.astype(kinds.get(array.dtype.kind, array.dtype), copy=False)
         numbers = {label: number for number, label in enumerate(self.classes)}
         values, inverse = np.unique(array, return_inverse=True)
-        unknown = [value for value in values.tolist() if value not in numbers]
+        labels = values.tolist()
+        if self.kind == "str":
+            numbers = {to_class_name(label): n for label, n in numbers.items()} | numbers
+            match = match_spelling({*map(to_class_name, self.classes)}, self.form)
+            is_text = array.dtype.kind == "U"
+            labels = [
+                match(to_class_name(v)) if is_text and v not in numbers else v for v in labels
+            ]
+        unknown = [value for value in labels if value not in numbers]
         if unknown:
             known = ", ".join(map(str, self.classes[:20]))
             raise DataError(
@@ -110,7 +128,7 @@ class Coding:
                 where="y",
                 remedy="correct the labels, or train a new model: mpidl.fit",
             )
-        order = np.array([numbers[value] for value in values.tolist()], np.int64)
+        order = np.array([numbers[value] for value in labels], np.int64)
         return np.asarray(order[inverse.reshape(-1)])
 
 
@@ -180,11 +198,12 @@ def _plain(array: NDArray[Any]) -> NDArray[Any]:
         ) from error
 
 
-def agree(local: LabelSummary, task: str, context: Context) -> Coding:
+def agree(local: LabelSummary, task: str, context: Context, form: str | None = None) -> Coding:
     """Choose one label encoding for all ranks. Collective.
 
     Args:
         task: The task that the user chose; "" or "auto" infers it from the labels.
+        form: Whether letter case tells strings apart, if the user has said so.
 
     Raises:
         DataError: The ranks have different kinds of labels, or the labels are unusable.
@@ -203,7 +222,27 @@ def agree(local: LabelSummary, task: str, context: Context) -> Coding:
     task = "" if task == "auto" else task
     if shapes != {()}:
         return _array_coding(seen, next(iter(shapes)), kinds, task)
-    return _scalar_coding(seen, kinds, task)
+    if "U" in kinds:
+        seen = [_merge_spellings(seen, form)]
+    return replace(_scalar_coding(seen, kinds, task), form=form)
+
+
+def _merge_spellings(seen: Sequence[LabelSummary], form: str | None) -> LabelSummary:
+    """Return a summary of the strings of all ranks, with one spelling for each class."""
+    counts: Counter[str] = Counter()
+    for summary in seen:
+        for value, count in zip(summary.values, summary.counts, strict=True):
+            counts[to_class_name(value)] += count
+    classes = merge_spellings(counts, form)
+    if not form and (twins := find_case_twins(classes)):
+        raise DataError(
+            f"the labels have {twins[0]!r} and {twins[1]!r}, which may be one class or two",
+            where="y",
+            remedy='add reading={"read": "y=exactcase"} if letter case tells them apart, or '
+            'reading={"read": "y=anycase"} if it does not',
+            agreed=True,
+        )
+    return LabelSummary(sum(summary.count for summary in seen), "U", values=tuple(classes))
 
 
 def _array_coding(seen: Sequence[LabelSummary], shape: Shape, kinds: set[str], task: str) -> Coding:

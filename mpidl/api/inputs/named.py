@@ -15,6 +15,7 @@ from mpidl.api.inputs.labels import LABEL, TYPE, Coding, typed
 from mpidl.api.inputs.samples import Pair
 from mpidl.data.opener.conversion import convert_frame, find_result_kind
 from mpidl.data.opener.file import FileResults, with_results
+from mpidl.data.schema.categories import CASE
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.missing import fill_masked
 from mpidl.data.schema.plan import OPEN
@@ -39,10 +40,13 @@ class GivenFile(NamedTuple):
 def coding_of(spec: InputSpec) -> Coding:
     """Return the label encoding of a trained model."""
     if spec.target.classes is None:
-        return Coding(real=spec.task != "multilabel")
-    return Coding(
-        classes=tuple(list_typed_classes(spec).tolist()) if spec.target.class_names else ()
-    )
+        has_gaps = any(field.present < 1 for field in spec.target.fields)
+        return Coding(real=spec.task != "multilabel" or has_gaps)
+    if not spec.target.class_names:
+        return Coding()
+    (label,), plan = spec.target.fields, spec.plan or OPEN
+    form = (label.reference or {}).get(CASE) or plan.case_rule((*plan.label_columns, label.name)[0])
+    return Coding(tuple(list_typed_classes(spec).tolist()), form=str(form) if form else None)
 
 
 def list_typed_classes(spec: InputSpec) -> np.ndarray:

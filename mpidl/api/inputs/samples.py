@@ -32,8 +32,9 @@ from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.formats import open_source
+from mpidl.data.schema.categories import ANY_CASE, CASE, EXACT_CASE
 from mpidl.data.schema.field import GIVEN_AS, Arrays, FieldMetadata, Reference
-from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.schema.plan import OPEN, ArrayPlan, ColumnPlan, ReadingPlan
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import DataError
 from mpidl.storage import temporary_file
@@ -79,6 +80,17 @@ class SampleOptions:
     reader: Callable[[Pair, SampleOptions, Context], tuple[Source, Coding]] | None = None
     marks_columns: bool = False
     needs_labels: bool = True
+
+
+def has_only_case_rules(reading: Mapping[str, Any]) -> bool:
+    """Return whether reading options say only NAME=anycase or NAME=exactcase, as arrays allow."""
+    columns = reading["plan"].columns.items()
+    forms = {name: column.form for name, column in columns if column.form in (ANY_CASE, EXACT_CASE)}
+    plan = ReadingPlan(
+        {name: ColumnPlan(form=form) for name, form in forms.items()},
+        {name: ArrayPlan(form=form) for name, form in forms.items()},
+    )
+    return bool(forms) and reading == {"plan": plan}
 
 
 def is_streamed(x: Any) -> bool:
@@ -223,12 +235,16 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
     if isinstance(pair.x, str | Path):
         with context.fail_together(f"opening {pair.x}"):
             return _open_file(Path(pair.x), pair.y, wish)
+    plan: ReadingPlan = (wish.reading or {}).get("plan", OPEN)
     with context.fail_together("reading x and y"):
         if labeled := _find_labeled(pair, wish):
             labels = labeled.labels
             check_complete(features, labels, missing=wish.missing)
         elif pair.x is not None:
-            as_tokens, stored = wish.tokens or wish.integers, Roles(missing=wish.missing)
+            as_tokens = wish.tokens or wish.integers
+            names = [*map(str, pair.x.columns)] if is_frame(pair.x) else []
+            columns = {n: c for n, c in plan.columns.items() if n != "y" or n in names}
+            stored = Roles(missing=wish.missing, plan=ReadingPlan(columns))
             features = read_features(pair.x, wish.known, tokens=as_tokens, stored=stored)
             features = with_channels_last(features)
             labels = None if pair.y is None else read_labels(pair.y)
@@ -239,7 +255,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         seen = LabelSummary(0) if labels is None else LabelSummary.of(labels)
     if wish.marks_columns:  # a rank may have no samples
         is_column = any(context.allgather_object(is_column, bool))
-    coding = wish.coding or agree(seen, wish.task, context)
+    coding = wish.coding or agree(seen, wish.task, context, plan.case_rule("y"))
     tokens = _count_tokens(features, context) if wish.tokens else 0
     with context.fail_together("reading y"):
         if labeled:
@@ -295,6 +311,8 @@ def _find_coding(source: Source) -> Coding:
 
 def _describe_label(coding: Coding) -> FieldMetadata:
     reference: Reference = {TYPE: coding.kind} if coding.classes else {}
+    if coding.form:
+        reference = {**reference, CASE: coding.form}
     return {"role": "label", "class_names": coding.names, "reference": reference}
 
 
@@ -364,6 +382,9 @@ def _source(
     known: dict[str, FieldMetadata] = {
         name: {"role": "feature", "columns": features.columns.get(name, ())} for name in arrays
     }
+    specified = (wish.reading or {}).get("plan", OPEN).columns
+    if rules := {f"{CASE} of {name}": c.form for name, c in specified.items() if name != "y"}:
+        known |= {name: {**known[name], "reference": rules} for name in features.columns}
     if LABEL in arrays:
         known[LABEL] = _describe_label(coding)
     return Source(

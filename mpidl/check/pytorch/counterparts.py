@@ -130,6 +130,7 @@ def _elementwise(name: str, loss: Any, outputs: Any, targets: Any) -> Any:
     if name == "bce":
         options["pos_weight"] = outputs.new_tensor(options["pos_weight"] or 1.0)
     if loss.present is not None:
+        weights = weights * ~targets.isnan()
         targets = torch.where(targets.isnan(), outputs.detach(), targets)
     function: Any = ELEMENTWISE[name]
     losses = function(outputs, targets, reduction="none", **options)

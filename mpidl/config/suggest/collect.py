@@ -208,7 +208,9 @@ def read_manifest(
         _check_joinable(labels, "label", where, view.layout, advice)
     if wish.task == AUTO and [is_one_hot(field) for field in labels.values()] == [True]:
         wish = replace(wish, task="classification")
-    task = TaskConfig.read({"name": wish.task}, Place()).decide(AUTO, features, labels)[0]
+    task = TaskConfig.read({"name": wish.task}, Place()).decide(
+        AUTO, features, labels, manifest.plan
+    )[0]
     facts = Facts(
         tuple(map(str, folders)),
         None if test is None else str(test),

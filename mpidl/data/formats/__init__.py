@@ -12,7 +12,7 @@ from msgspec import structs
 from mpidl.comm.context import Context, together
 from mpidl.data.formats.label_files import open_with_labels
 from mpidl.data.formats.merging import group_files, merge_sources
-from mpidl.data.formats.mixed_folders import FolderChoice
+from mpidl.data.formats.mixed_folders import list_folder_files
 from mpidl.data.formats.recipes import reject_recipe_format
 from mpidl.data.formats.roles import (
     apply_roles,
@@ -29,6 +29,7 @@ from mpidl.data.opener.file import FileResults, find_results
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.schema.plan import OPEN, READ_UNDECODED, UNTRAINED, ReadingPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.grids.aligning import (
     align_and_pick,
@@ -49,12 +50,13 @@ from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files, require_existing
 from mpidl.data.sources.variables import counts_360_day_months
+from mpidl.data.storage.arrays.unwritten import LostRows, LostSamples
 from mpidl.data.storage.hdf5 import has_writer, is_hdf5
 from mpidl.data.tables.folders import is_table_folder
 from mpidl.data.tables.importer import TableImporter, open_apart, open_paired
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
-from mpidl.log import WarningText, logger
+from mpidl.messages import MessageText, Option
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 from mpidl.storage import current_operation
@@ -82,10 +84,6 @@ IMPORTERS: Registry[type[Importer]] = Registry(
 )
 
 MAX_PROBED = 1000  # files whose lock is tested
-_MAY_BE_TABLE = WarningText(
-    "the .txt file is read as text, but it may be a table below a title; add --format csv for a "
-    "table, or --format text to confirm"
-)
 _FLAGS = (
     "unlabeled",
     "in_place",
@@ -98,6 +96,8 @@ _FLAGS = (
     "fixed_axes",
     "label_files",
     "skips_unmatched",
+    "is_side",
+    "trims",
 )
 _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
@@ -155,23 +155,10 @@ def open_source(
             given = options | named | {"channels": channels, "missing": missing, "plan": plan}
             return open_with_labels(_open_side, paths, files, given)
     declared = options.pop("aligned_axes", None)
-    folders = FolderChoice()
-    try:
-        source = _open_inputs(paths, roles, format, channels, folders, dict(options))
-    except DataError as error:
-        if not folders.skips_hdf5 or not _is_on_all_ranks(error, context):
-            raise
-        folders = FolderChoice(failure=error.what)
-        try:
-            source = _open_inputs(paths, roles, format, channels, folders, dict(options))
-        except DataError:
-            raise error from None
+    source = _open_inputs(paths, roles, format, channels, dict(options))
     if fixed := find_moved_fixed_axes(source, declared) + find_moved_blocked_axes(source):
         options["fixed_axes"] = (*options.get("fixed_axes", ()), *fixed)
-        source = _open_inputs(paths, roles, format, channels, folders, options)
-    if context is None or context.is_root:
-        for warning in folders.warnings:
-            logger.warning(warning)
+        source = _open_inputs(paths, roles, format, channels, options)
     return source
 
 
@@ -206,7 +193,6 @@ def _open_inputs(
     roles: Roles,
     format: str | None,
     channels: Channels | None,
-    folders: FolderChoice,
     options: dict[str, Any],
 ) -> Source:
     results = find_results(paths[0])
@@ -225,7 +211,7 @@ def _open_inputs(
             return open_stored_dataset(paths, roles, channels)
     with together(context, f"opening {where}"):
         if results is None:
-            paths, format = _find_files(paths, roles, format, folders, options | flags)
+            paths, format = _find_files(paths, roles, format, options | flags)
         importer, given = _choose_importer(paths, format, options)
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
             labels += tuple(name for name in user_roles(plan, "label") if name not in labels)
@@ -235,8 +221,11 @@ def _open_inputs(
         encoding = options.get("encoding")
         if not format and (other := _format_by_content(importer, paths[0], roles, encoding)):
             importer, given = _choose_importer(paths, other, options)
-        may_be_table = not (format or options) and _is_text_with_title(paths[0], roles)
-        if may_be_table:
+        if not (format or options) and _is_text_with_title(paths[0], roles):
+            if not known:
+                what = "may be text, or a table below a title"
+                remedy = "add --format csv for a table, or --format text"
+                raise DataError(what, file=where, option="--format", remedy=remedy)
             format = "text"
             importer, given = _choose_importer(paths, format, options)
     is_table = not (format or options.get("text") or options.get("template"))
@@ -246,8 +235,7 @@ def _open_inputs(
         roles = with_field_names(roles, source)
         source = _with_roles(source, importer, roles, where)
         source = real_labels(source, roles.plan, where)
-        in_table = issubclass(importer, TableImporter)
-        notes = *source.notes, *doubtful_words(source.class_names or (), in_table=in_table)
+        notes = *source.notes, *doubtful_words(source.class_names or ())
         source = replace(source, notes=notes, missing=roles.missing)
         source = channels_last(
             source, channels, where, roles.plan, training, in_place=roles.in_place
@@ -257,13 +245,11 @@ def _open_inputs(
         )
         source = _note_undecoded(source, plan)
         source = _with_warnings(report_joined(source), paths, roles, context)
-        if may_be_table and not known:
-            source = source.with_notes([_MAY_BE_TABLE])
         is_new = not (known or plan.files)
         source = align_and_pick(source, plan, where, by_position=roles.by_position, is_new=is_new)
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = _with_opener(with_past_fields(source, copied), results)
-        return source if known else check_plan_applies(source, roles.plan, where)
+        return source if known else check_plan_applies(source, roles, where)
 
 
 def _import(
@@ -289,7 +275,6 @@ def _find_files(
     paths: Sequence[Path],
     roles: Roles,
     format: str | None,
-    folders: FolderChoice,
     options: Mapping[str, Any],
 ) -> tuple[Sequence[Path], str | None]:
     """Return the files that the paths stand for, and the format if the options determine it."""
@@ -300,7 +285,7 @@ def _find_files(
     if "sample_per" not in options:  # that reader lists folders itself
         names = *roles.features, *roles.labels, *roles.known
         wanted = "hdf5" if options.get("in_place") else format
-        paths = [file for path in paths for file in folders.list_files(path, names, wanted)]
+        paths = [file for path in paths for file in list_folder_files(path, names, wanted)]
     return paths, format or _find_hdf5(paths, (*roles.features, *roles.labels), options)
 
 
@@ -327,11 +312,12 @@ def _note_undecoded(source: Source, plan: ReadingPlan) -> Source:
 def _with_warnings(
     source: Source, paths: Sequence[Path], roles: Roles, context: Context | None
 ) -> Source:
-    if roles.rows == (0, None) and (context is None or context.is_root):
+    if roles.rows == (0, None) and not roles.trims and (context is None or context.is_root):
         _refuse_open_files(source, paths)
-    warnings: list[str] = []
+    _refuse_lost_samples(source, roles, name_files(paths))
     if not (roles.labels or roles.known):
-        warnings += _warn_of_components(source)
+        _refuse_components(source, name_files(paths))
+    warnings: list[str] = []
     doubts = doubt_decimals(source.places.blocks.paths) if source.places else []
     is_sorted_by_name = roles.plan.series and roles.plan.series.order == (NAME_CLOCK,)
     if doubts and not (is_sorted_by_name or read_coordinate_times(source)):
@@ -354,16 +340,39 @@ def _refuse_open_files(source: Source, paths: Sequence[Path]) -> None:
         )
 
 
-def _warn_of_components(source: Source) -> list[str]:
-    """Return a warning if the array "y" became the label, although it resembles "x" and "z"."""
+def _refuse_lost_samples(source: Source, roles: Roles, where: str) -> None:
+    """Raise DataError if samples were never written, unless the options say what to do."""
+    note = next((note for note in source.notes if isinstance(note, LostSamples)), None)
+    is_trimmed = roles.trims or (roles.rows != (0, None) and not isinstance(note, LostRows))
+    if note is None or is_trimmed or (roles.known and not roles.labels):
+        return
+    features = [name for name, field in source.fields.items() if field.role == "feature"]
+    name = (features or [*source.fields])[0]
+    if roles.plan.array(name).kind == "number":
+        return
+    raise DataError(
+        str(note),
+        file=where,
+        remedy="complete or omit these files, or select the written samples: 'mpidl shard' and "
+        "'mpidl index' take --rows START:STOP and --isel sample=RANGE,RANGE; if the fill values "
+        f"are data, add {write_option('--read', name, 'number')}",
+    )
+
+
+def _refuse_components(source: Source, where: str) -> None:
+    """Raise DataError if only its name makes "y" the label, although it resembles "x" and "z"."""
     fields = [source.fields[name] for name in "xyz" if name in source.fields]
     if len(fields) < 3 or len({(field.dtype, field.shape) for field in fields}) > 1:
-        return []
-    text = (
-        "'y' is the label because of its name, but x, y and z may be the components of a vector; "
-        "name the label with --label, or add --read y=feature"
-    )
-    return [WarningText(text)] if fields[1].role == "label" else []
+        return
+    if fields[1].role == "label":
+        raise DataError(
+            "has x, y and z of one type and shape, so 'y' may be the label or a component",
+            file=where,
+            column="y",
+            remedy=MessageText(
+                "name the label, as in ", Option("--label", "y"), ", or add --read y=feature"
+            ),
+        )
 
 
 def _find_hdf5(
@@ -486,7 +495,7 @@ def _format_name(importer: type[Importer]) -> str:
 def _with_roles(source: Source, importer: type[Importer], roles: Roles, where: str) -> Source:
     """Assign roles and report unmatched dropped names, unless the importer has done so."""
     if importer.FIXED_FIELDS and not (source.plan and source.plan.columns):
-        source = source.with_notes(note_absent_drops(roles, source.fields.__contains__, where))
+        source = source.with_notes(note_absent_drops(roles, source.fields.__contains__))
     return source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
 
 

@@ -32,7 +32,7 @@ from mpidl.data.formats.sample_list import is_sample_list
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.grid_comparison import JoinedGrid
-from mpidl.data.schema.packing import Packing, note_ignored_marks
+from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, TrainingData
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.array_files import (
@@ -72,7 +72,12 @@ from mpidl.data.sources.source import (
     read_values,
 )
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
-from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
+from mpidl.data.storage.arrays.unwritten import (
+    LostRows,
+    LostSamples,
+    find_unwritten,
+    note_unwritten,
+)
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError, Reason, find_reason
 from mpidl.files import reading
@@ -159,11 +164,10 @@ class Hdf5Importer(Importer):
         chosen = _select_datasets(paths[0], roles, options.part)
         if chosen.whole:
             source = _in_memory(paths, chosen.paths or roles.features, roles)
-            return source.with_notes(_note_absent(paths[0], roles))
+            return source.with_notes(_note_absent(paths, roles))
         numbers = [label for label in roles.labels if label not in words]
         named = [*roles.features, *numbers] if roles.features else list(chosen.paths)
         files = [examine(path, named).called(split.fields or chosen.paths) for path in paths]
-        ignored = _note_ignored(files[0], roles.training)
         files = [_as_trained(file, roles.training).lacking(roles.plan) for file in files]
         variables = [file.variables for file in files]
         first = files[0]
@@ -189,10 +193,10 @@ class Hdf5Importer(Importer):
             unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
         is_decided = options.sample_per or roles.known or roles.plan.series
         unused += [] if is_decided else doubt_rows(files, roles.plan)
-        unused += _note_unwritten(files, roles.rows) + _note_absent(paths[0], roles)
+        unused += _note_unwritten(files, roles.rows) + _note_absent(paths, roles)
         source = replace(
             rows,
-            notes=(*chosen.notes, *ignored, *unused),
+            notes=(*chosen.notes, *unused),
             plan=_plan(first, roles),
             parts=chosen.parts,
         )
@@ -224,16 +228,17 @@ def _are_transposed(paths: Sequence[Path], roles: Roles, error: DataError) -> bo
 def _note_unwritten(files: Sequence[ExaminedFile], rows: tuple[int, int | None]) -> list[str]:
     starts = [0, *accumulate(file.samples for file in files)]
     spans = overlaps(starts, *slice(*rows).indices(starts[-1])[:2])
-    return note_unwritten(text for n, *span in spans for text in files[n].describe_unwritten(*span))
+    texts = (text for n, *span in spans for text in files[n].describe_unwritten(*span))
+    return [LostRows(n) if isinstance(n, LostSamples) else n for n in note_unwritten(texts)]
 
 
-def _note_absent(path: Path, roles: Roles) -> list[str]:
-    def has_array(given: str) -> bool:
+def _note_absent(paths: Sequence[Path], roles: Roles) -> list[str]:
+    def has_array(path: Path, given: str) -> bool:
         stored = [name for names in list_variables(path) for name in names]
         known = {*with_part_fields(stored), *(name.replace("/", ".") for name in stored)}
         return bool(match_paths(given.strip("/"), known))
 
-    return note_absent_drops(roles, has_array, str(path))
+    return note_absent_drops(roles, lambda given: any(has_array(path, given) for path in paths))
 
 
 def needs_slices(paths: Sequence[Path], names: Sequence[str]) -> bool:
@@ -455,16 +460,6 @@ def _as_trained(file: ExaminedFile, training: TrainingData) -> ExaminedFile:
     return dataclasses.replace(file, variables=variables)
 
 
-def _note_ignored(file: ExaminedFile, training: TrainingData) -> list[str]:
-    """Return a note for each HDF5 dataset whose missing values an older model reads as data."""
-    trained = _as_trained(file, training).variables
-    return [
-        note_ignored_marks(name, variable.packing.marks)
-        for name, variable in file.variables.items()
-        if variable.packing.named and variable.packing.marks != trained[name].packing.marks
-    ]
-
-
 class _Selection(NamedTuple):
     """The HDF5 datasets to read from a file.
 
@@ -531,10 +526,10 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
     for number, path in enumerate(paths):
         usable, arrays = list_variables(path)[0], {}
         with reading(path), open_file(path) as file:
-            for name in names:
+            others = [(trusted_dataset(file, name, path), None) for name in names]
+            for name, (dataset, _) in zip(names, others, strict=True):
                 variable, short = usable[name], name.rpartition("/")[2]
-                dataset = trusted_dataset(file, name, path)
-                unwritten.append(find_unwritten(dataset, path, None).describe())
+                unwritten.append(find_unwritten(dataset, path, None, others).describe())
                 values = open_array_rows(dataset, path)[()]
                 stored = np.asarray(values, variable.packing.stored)
                 arrays[short] = variable.packing.decode(stored)

@@ -50,9 +50,11 @@ def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
     is_exact = all(len(match_paths(name.strip("/"), stored)) == 1 for name in by_name)
     is_stored = roles.plan.files is not None and roles.plan.files.features == roles.features
     if len(parts) < 2 or is_mixed or (is_exact and not is_stored):
-        unused = WarningText("--part has no effect: the named arrays are read as they are")
-        is_unused = part and {split_of(name) for name in by_name} != {split_of(part)}
-        return NamedPart(roles, {}, notes=(unused,) if is_unused else ())
+        if part and {split_of(name) for name in by_name} != {split_of(part)}:
+            what = f"the named arrays do not belong to a part {part!r}"
+            remedy = "name the arrays without their part, as in --feature x, or omit --part"
+            raise DataError(what, file=path, option="--part", remedy=remedy)
+        return NamedPart(roles, {})
     if part is None and is_exact:
         return NamedPart(roles, {}, notes=_warn_of_training_split(roles, parts))
     part, note = choose_part(parts, part, roles.known, str(path))

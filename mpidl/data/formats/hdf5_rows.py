@@ -75,6 +75,7 @@ def join_hdf5_rows(
         metadata[name].update(describe_joined(joined[name], stored, blocks[name]))
     for name in scaled - packed:
         metadata[name]["fill"] = None  # unpacking gives NaN
+        metadata[name]["marks"] = packings[0][name].marks
         metadata[name]["fits_float32"] = all(each[name].fits_float32 for each in packings)
     return replace(concatenated(parts), metadata=metadata)
 

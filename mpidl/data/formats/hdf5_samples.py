@@ -133,11 +133,13 @@ class Hdf5Samples:
         number, row, group = self._position(index)
         types = {}
         with reading(self.files[number]):
-            for name, dataset in self._datasets(number, group, self.datasets):
+            datasets = list(self._datasets(number, group, self.datasets))
+            axis = 0 if self._per == "row" else None
+            others = [(dataset, axis) for _, dataset in datasets]
+            for name, dataset in datasets:
                 if self._per != "row" or not row:
-                    axis = 0 if self._per == "row" else None
-                    if text := find_unwritten(dataset, self.files[number], axis).describe():
-                        self._unwritten.append(text)
+                    unwritten = find_unwritten(dataset, self.files[number], axis, others)
+                    self._unwritten += filter(None, [unwritten.describe()])
                 is_text = kind_of(dataset.id) == "texts"
                 shape = dataset.shape[self._per == "row" :]
                 if is_text or is_variable_length(dataset):
@@ -301,7 +303,7 @@ class Hdf5Samples:
                     left_out[name] = self._unusable(top[name])
                     usable |= {} if left_out[name] else {name: None}
         stored = {name for each in (*variables, *left_out) for name in _spellings(each)}
-        self.notes += note_absent_drops(roles, stored.__contains__, f"the first sample of {path}")
+        self.notes += note_absent_drops(roles, stored.__contains__)
         self._grids = self._find_grids(variables, group)
         usual = [
             name

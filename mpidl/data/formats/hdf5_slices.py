@@ -45,7 +45,7 @@ from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import Roles, Source, name_files
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
-from mpidl.data.storage.arrays.unwritten import note_unwritten
+from mpidl.data.storage.arrays.unwritten import LOST, note_unwritten
 from mpidl.data.storage.described.slices import SliceReader, to_class_name
 from mpidl.data.storage.hdf5 import trusted_dataset
 from mpidl.data.storage.shard_cache import ShardCache
@@ -189,13 +189,16 @@ class _SlicedFiles:
         for field in self._fields.values():
             for member in field.all_members:
                 known.update([member, f"{field.given.strip('/')}/{member}"])
-        return note_absent_drops(roles, known.__contains__, "the selection of features and labels")
+        return note_absent_drops(roles, known.__contains__)
 
     def _list_notes(self) -> tuple[str, ...]:
         notes: list[str] = []
         if table := self._survey.table:
             notes += table.notes
-        notes += note_unwritten(text for f in self._fields.values() for text in f.unwritten)
+        unwritten = [text for field in self._fields.values() for text in field.unwritten]
+        if not all(field.unwritten for field in self._fields.values()):  # each was surveyed alone
+            unwritten = [text.removesuffix(LOST) for text in unwritten]
+        notes += note_unwritten(unwritten)
         for name, field in self._fields.items():
             is_repeated = self._has_rows and field.stored.sample_axis is None and field.shapes.size
             if is_repeated and field.given in self._survey.roles.labels:

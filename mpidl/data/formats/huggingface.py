@@ -502,7 +502,8 @@ class _Records:
             if name in self._readers:
                 source = self._readers[name].describe(source, field)
         source = without_missing(source, self._roles.plan)
-        return number_words(source, self._where, unlabeled=self._roles.unlabeled)
+        names = (self.label,) if self.label else ()
+        return number_words(source, self._where, replace(self._roles, labels=names))
 
 
 def _text_bytes(cells: Any) -> Ragged:

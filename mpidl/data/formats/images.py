@@ -28,6 +28,7 @@ from mpidl.data.sources.image_decoding import (
     is_hidden,
     walk_files,
 )
+from mpidl.data.sources.labels import choose_classes, with_case_rule
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Importer, Roles, Source
 from mpidl.data.sources.tiff import Raster, read_tiff
@@ -94,15 +95,15 @@ class ImagesImporter(Importer):
             )
         if options.masks:
             return _masked(folder, Path(options.masks), reader)
-        return _classified(folder, reader, trained=bool(roles.known))
+        return _classified(folder, reader, roles)
 
 
-def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
+def _classified(folder: Path, reader: ImageReader, roles: Roles) -> Source:
     """Return the images in one subfolder per class, or all images if there is no such subfolder.
 
-    Args:
-        trained: Images in the top folder show that its subfolders are no classes.
+    For a trained model, images in the top folder show that its subfolders are no classes.
     """
+    trained = bool(roles.known)
     left_out = SkippedFiles()
     names: dict[str, list[Path]] = {}
     with reading(folder):
@@ -114,16 +115,16 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
         elif is_hidden(path.name):
             left_out.hidden.append(path.name)
         else:  # macOS writes a letter with an accent as two characters
-            names.setdefault(normalize("NFC", path.name), []).append(path)
+            names.setdefault(normalize("NFC", path.name.strip() or path.name), []).append(path)
     if trained and left_out.loose:
         names, left_out.loose = {}, []
-    classes = tuple(sorted(names))
-    files = [
-        (path, number)
-        for number, name in enumerate(classes)
-        for each in names[name]
-        for path in find_images(each, left_out)
-    ]
+    images = {
+        name: [path for each in folders for path in find_images(each, left_out)]
+        for name, folders in sorted(names.items())
+    }
+    counts = {name: len(paths) for name, paths in images.items()}
+    classes, number_of = choose_classes(counts, "label", roles, str(folder))
+    files = [(path, number_of[name]) for name, paths in images.items() for path in paths]
     labeled = bool(files)
     if not labeled and (trained or _is_mostly_images(folder, len(left_out.loose))):
         left_out.loose = []
@@ -144,6 +145,7 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
         _check_classes(classes, folder)
     keys = [str(path.relative_to(folder)) for path, _ in files]
     source = _source(files, keys, reader, classes if labeled else None)
+    source = with_case_rule(source, "label", roles.plan.case_rule("label"))
     notes = [*left_out.notes(), *source.notes]
     if not (labeled or trained):
         notes.append(

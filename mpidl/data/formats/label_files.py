@@ -10,6 +10,7 @@ from msgspec import structs
 
 from mpidl.comm.context import together
 from mpidl.data.formats.merging import pair_sources
+from mpidl.data.formats.roles import reject_unknown_names
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.grids.aligning import align_and_pick, find_moved_blocked_axes, report_joined
 from mpidl.data.sources.selection import keeping_first
@@ -34,7 +35,7 @@ def open_with_labels(
     if not names:
         what = "the name of the label is required, unless all files are tables"
         raise ConfigError(what, option="--label-files", remedy="add --label NAME", agreed=True)
-    options = {**given, "plan": structs.replace(plan, picks=())}
+    options = {**given, "plan": structs.replace(plan, picks=()), "is_side": True}
     inputs = open_side(paths, label_files, options | {"label": ()})
     options.pop("known", None)
     options |= {"features": (), "label": names, "only_labels": True}
@@ -47,6 +48,7 @@ def open_with_labels(
             by_position=by_position,
             skips_unmatched=bool(given.get("skips_unmatched")),
         )
+        reject_unknown_names(paired, name_files([*paths, *label_files]))
         paired = report_joined(keeping_first(paired))
         blocked = find_moved_blocked_axes(paired)
     if blocked and "fixed_axes" not in given:

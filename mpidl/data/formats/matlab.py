@@ -76,7 +76,7 @@ class MatlabImporter(Importer):
             source = source_of_arrays(arrays, str(path), roles, options.part, turn)
         except DataError as error:
             raise error.replace(what="; ".join([error.what, *skipped])) from error
-        absent = note_absent_drops(roles, with_part_fields(contents).__contains__, str(path))
+        absent = note_absent_drops(roles, with_part_fields(contents).__contains__)
         return replace(source, notes=(*skipped, *source.notes, *absent))
 
 

@@ -24,7 +24,7 @@ from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import read_column
-from mpidl.data.sources.source import Source, name_files, read_values
+from mpidl.data.sources.source import Source, drop_known_names, name_files, read_values
 from mpidl.errors import DataError
 from mpidl.messages import list_names
 
@@ -78,7 +78,7 @@ def merge_sources(
         return {name: array for part in sources for name, array in part.read(start, stop).items()}
 
     plans = (source.plan or OPEN for source in reversed(sources))
-    notes = [note for _, source in timed for note in source.notes]
+    notes = [*drop_known_names((note for _, part in timed for note in part.notes), sources)]
     notes += [f"{where} has no sample axis, and is repeated for each sample" for where, _ in static]
     return Source(
         samples,
@@ -125,7 +125,7 @@ def pair_sources(
         column=merged.column,
         metadata=merged.metadata,
         plan=merged.plan,
-        notes=notes,
+        notes=drop_known_names(notes, [features, labels[1]]),
         places=_with_field_blocks(features, [renamed]),
         sizes=sizes,
         requires_one_grid=merged.requires_one_grid,

@@ -50,7 +50,7 @@ def choose_in_groups(
         DataError: A name fits variables of several groups.
     """
     absent = note_absent_drops(
-        roles, lambda name: name in root.variables or _match(name, paths, root), str(file)
+        roles, lambda name: name in root.variables or _match(name, paths, root)
     )
     dropped = [name.strip("/") for name, plan in roles.plan.arrays.items() if plan.kind == "drop"]
     gone = {path for name in dropped for path in _match(name, paths, root)}

@@ -89,7 +89,7 @@ class NpyImporter(Importer):
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: NoOptions) -> Source:
         def join(arrays: Arrays, where: str) -> Source:
-            notes = note_absent_drops(roles, arrays.__contains__, where)
+            notes = note_absent_drops(roles, arrays.__contains__)
             return source_of_arrays(arrays, where, roles).with_notes(notes)
 
         return source_from_files(
@@ -132,5 +132,5 @@ def source_of_archive(
     notes = refuse_objects(objects, len(arrays), str(path), _SAVE_AGAIN)
     source = source_of_arrays(arrays, str(path), roles, options.part)
     names = with_part_fields([*arrays, *objects])
-    absent = note_absent_drops(roles, names.__contains__, str(path))
+    absent = note_absent_drops(roles, names.__contains__)
     return replace(source, notes=(*notes, *source.notes, *absent))

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.data.custom.dataset import CustomDataset, value_to_array
 from mpidl.data.custom.hashes import sample_leaves
-from mpidl.data.formats.roles import note_absent_drops, with_named_roles
+from mpidl.data.formats.roles import note_absent_drops, reject_unknown_names, with_named_roles
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.sources.axes import seems_first
 from mpidl.data.sources.channels import Channels, channels_last
@@ -109,8 +109,8 @@ def open_python_dataset(
         source = without_missing(with_named_roles(source, roles, name), plan)
         source = real_labels(source, plan, name)
         notes = _note_random(dataset, dropped)
-        first = f"the first sample of {dataset.name}"
-        notes += note_absent_drops(roles, samples.skipped.__contains__, first)
+        absent = note_absent_drops(roles, samples.skipped.__contains__)
+        reject_unknown_names(source.with_notes(absent), name)
         if channels or plan.axes or any(array.axes for array in plan.arrays.values()):
             source = channels_last(source, channels or "last", name, plan)
         else:

@@ -10,7 +10,8 @@ from typing import Any
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, Role, SeriesPlan
+from mpidl.data.schema.categories import ANY_CASE, EXACT_CASE
+from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role, SeriesPlan
 from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.labels import (
@@ -20,13 +21,19 @@ from mpidl.data.sources.labels import (
 )
 from mpidl.data.sources.layout.named_steps import NAME_CLOCK, has_named_steps
 from mpidl.data.sources.layout.places import PLACE_NAMES
-from mpidl.data.sources.questions import STACKING, or_opener, suggest_opener
+from mpidl.data.sources.questions import STACKING, or_opener
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import CLOCKS
-from mpidl.data.sources.source import LABEL_NAMES, Roles, Source, read_keys, read_values
-from mpidl.errors import DataError
-from mpidl.log import WarningText
-from mpidl.messages import MessageText, Option
+from mpidl.data.sources.source import (
+    LABEL_NAMES,
+    Roles,
+    Source,
+    UnknownName,
+    read_keys,
+    read_values,
+)
+from mpidl.errors import DataError, nearest
+from mpidl.messages import MessageText, Option, list_names
 
 
 def check_roles(roles: Roles, where: str) -> None:
@@ -75,7 +82,7 @@ def with_user_plan(source: Source, specified: ReadingPlan) -> Source:
         series = SeriesPlan(by, series.order if keeps_order else ())
     if series is not None:
         source = _without_dropped_times(source, specified)
-    kinds = ("id", "drop") if source.aliases or series else ("id",)
+    kinds = ("id", "number", "drop") if source.aliases or series else ("id", "number")
     arrays = {
         name: ArrayPlan(kind=a.kind) for name, a in specified.arrays.items() if a.kind in kinds
     }
@@ -143,7 +150,7 @@ def apply_roles(source: Source, roles: Roles, where: str) -> Source:
         source, label_plan, where, trained=bool(roles.known), in_place=roles.in_place
     )
     try:
-        return number_words(source, where, unlabeled=roles.unlabeled)
+        return number_words(source, where, roles)
     except DataError:
         if roles.labels or not roles.known:  # a trained model needs no labels
             raise
@@ -203,12 +210,13 @@ def find_field(name: str, fields: Collection[str]) -> str | None:
     return next((known for known in usual if known in fields), None)
 
 
-def check_plan_applies(source: Source, specified: ReadingPlan, where: str) -> Source:
-    """Check that the user's options in `specified` apply to arrays of the source.
+def check_plan_applies(source: Source, roles: Roles, where: str) -> Source:
+    """Check that the user's options apply to arrays of the source, and note those without effect.
 
-    Raises a `DataError` if no array has as many axes as --axes names. If an option names an unknown
-    array, the returned source has a note about it.
+    Raises:
+        DataError: An option names an unknown array, or --axes fits no array.
     """
+    specified = roles.plan
     plan = source.plan or OPEN
     counts = {len(array.axes) for array in plan.arrays.values()}
     counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
@@ -229,15 +237,19 @@ def check_plan_applies(source: Source, specified: ReadingPlan, where: str) -> So
                 "reshape the arrays",
             ),
         )
+    named = (name for name, array in specified.arrays.items() if array.kind != "drop")
+    if plan.columns:
+        named = (name for name in specified.arrays if roles.is_side and name not in plan.columns)
+    unknown = [name for name in named if not find_field(name, source.fields)]
+    if specified.series and not plan.columns:
+        unknown += [*specified.series.by, *specified.series.order]
+    if roles.training == UNTRAINED:  # a stored plan may name arrays that these files lack
+        source = source.with_notes(UnknownName(n) for n in unknown if not _has_column(source, n))
+    if not roles.is_side:
+        reject_unknown_names(source, where)
     if plan.columns:
         return source
-    fields = ", ".join(sorted(source.fields))
-    notes = [
-        f"no field is called {name!r}: its options have no effect; the fields are {fields}"
-        for name, array in specified.arrays.items()
-        if array.kind != "drop" and not find_field(name, source.fields)
-        if array.kind != "id" or not _has_column(source, name)
-    ]
+    notes = []
     for name in specified.arrays.keys() & source.fields.keys():
         kind = specified.array(name).kind
         is_of_labels = kind in ("class", "word") and source.fields[name].role != "label"
@@ -247,29 +259,44 @@ def check_plan_applies(source: Source, specified: ReadingPlan, where: str) -> So
                 if is_of_labels
                 else f"--read {name}={kind} has no effect on an array"
             )
-    named = [specified.axes, *(array.axes for array in specified.arrays.values() if not array.why)]
-    if any(axes.count("sample") > 1 for axes in named):
-        text = "--axes: only the first 'sample' has an effect, and the others stay within a sample"
-        notes.append(WarningText(f"{text}\n  what to do: {suggest_opener(*STACKING)}"))
+    given = [specified.axes, *(array.axes for array in specified.arrays.values() if not array.why)]
+    if roles.training == UNTRAINED and any(axes.count("sample") > 1 for axes in given):
+        raise DataError(
+            "--axes must name one sample axis, but names several",
+            file=where,
+            option="--axes",
+            remedy=or_opener("call the axes within a sample 'other' or 'channel'", *STACKING),
+        )
     if not source.aliases:
         notes += ["--rename has no effect: it applies to tables"] * bool(specified.names)
-        has_form = any(column.form for column in specified.columns.values())
+        forms = {column.form for column in specified.columns.values()}
+        has_form = bool(forms - {None, ANY_CASE, EXACT_CASE})
         notes += ["formats of dates and numbers have no effect: they apply to tables"] * has_form
     return replace(source, notes=(*source.notes, *sorted(notes)))
 
 
-def note_absent_drops(roles: Roles, has_array: Callable[[str], object], where: str) -> list[str]:
-    """Return a note for each `--read NAME=drop` that names no array of the input `where`.
+def reject_unknown_names(source: Source, where: str) -> None:
+    """Raise a `DataError` if the notes of a source have an `UnknownName`."""
+    for name in (str(note) for note in source.notes if isinstance(note, UnknownName)):
+        names = sorted({*source.fields, *(source.plan or OPEN).columns})
+        raise DataError(
+            f"has no array {name!r}, which --read, --axes or --missing-value refers to; its fields "
+            f"are {list_names(names, 20)}",
+            file=where,
+            column=name,
+            remedy=nearest(name, names) or "name one of these, or omit that option",
+        )
+
+
+def note_absent_drops(roles: Roles, has_array: Callable[[str], object]) -> list[str]:
+    """Return an `UnknownName` for each `--read NAME=drop` that names no array of an input.
 
     Most importers call this themselves, because their sources lack the dropped arrays.
     """
-    if roles.known:  # new files may lack what was dropped in training
+    if roles.known or roles.training != UNTRAINED:  # new files may lack what training has dropped
         return []
-    return [
-        f"--read {name}=drop has no effect on {where}, which has no such array"
-        for name, array in roles.plan.arrays.items()
-        if array.kind == "drop" and not has_array(name)
-    ]
+    dropped = (name for name, array in roles.plan.arrays.items() if array.kind == "drop")
+    return [UnknownName(name) for name in dropped if not has_array(name)]
 
 
 def _has_column(source: Source, name: str) -> bool:

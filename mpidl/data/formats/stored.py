@@ -105,7 +105,7 @@ def open_stored_dataset(paths: Sequence[Path], roles: Roles, channels: Channels 
         raise DataError(what, file=folder, column=name, remedy="name one of these")
     source = with_named_roles(describe_stored(reader, roles, others), Roles(plan=roles.plan), where)
     source = with_user_plan(real_labels(source, roles.plan, where), roles.plan)
-    source = source.with_notes(note_absent_drops(roles, reader.fields.__contains__, where))
+    source = source.with_notes(note_absent_drops(roles, reader.fields.__contains__))
     if others and roles.plan.series:
         source = _with_series_by_folder(source)
     if not roles.in_place:
@@ -120,7 +120,7 @@ def open_stored_dataset(paths: Sequence[Path], roles: Roles, channels: Channels 
         source, roles.plan, where, by_position=roles.by_position, is_new=not roles.known
     )
     source = with_past_fields(source, find_past_fields(roles)[1])
-    return source if roles.known else check_plan_applies(source, roles.plan, where)
+    return source if roles.known else check_plan_applies(source, roles, where)
 
 
 def _with_new_axes(source: Source, roles: Roles, channels: Channels | None, where: str) -> Source:

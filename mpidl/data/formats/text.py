@@ -301,7 +301,7 @@ class TextImporter(Importer):
             names = {*stream.first_columns, "tokens", "bytes"}
             notes = (
                 f"only column {stream.name!r} is read, with a newline after each row",
-                *note_absent_drops(roles, names.__contains__, f"the first row of {where}"),
+                *note_absent_drops(roles, names.__contains__),
             )
         if tokenizer is None:
             source = _windows(len(stream), stream.read, None, window, vocabulary, where)

@@ -47,7 +47,7 @@ class ZarrImporter(Importer):
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: VariableOptions) -> Source:
         groups = [_open(path) for path in paths]
-        notes = note_absent_drops(roles, groups[0].__contains__, str(paths[0]))
+        notes = note_absent_drops(roles, groups[0].__contains__)
         if all(_has_dimension_names(array) for group in groups for array in group.values()):
             return _labeled(paths, groups, roles, options).with_notes(notes)
         if len(paths) > 1 or options.dim or options.variables:

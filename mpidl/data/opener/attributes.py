@@ -1,7 +1,7 @@
 """Finds CF attributes that may describe a file's values instead of the computed ones.
 
 xarray keeps `attrs` through `where` and `astype`, and since 2025.11 through arithmetic. Whether
-they still apply cannot be known, so they take effect as in a file, with a warning.
+they still apply cannot be known, so one that would change computed values is an error.
 """
 
 from __future__ import annotations
@@ -13,26 +13,45 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.packing import ATTRIBUTES, RANGE_ATTRIBUTES, Packing
+from mpidl.errors import DataError
 
 _SCALING = ("scale_factor", "add_offset")
 
 
-def has_packed_range(values: NDArray[Any], limits: object, most_bytes: int = 2) -> bool:
+def has_packed_range(values: NDArray[Any], limits: object) -> bool:
     """Return whether floats have a range of short integers, which xarray does not unpack."""
     dtype = np.asarray(limits).dtype
-    return values.dtype.kind == "f" and dtype.kind in "iu" and dtype.itemsize <= most_bytes
+    return values.dtype.kind == "f" and dtype.kind in "iu" and dtype.itemsize <= 2
 
 
 def doubt_attributes(
-    name: str, values: NDArray[Any], attributes: Mapping[str, Any], encoding: Mapping[str, Any]
+    name: str,
+    values: NDArray[Any],
+    attributes: Mapping[str, Any],
+    encoding: Mapping[str, Any],
+    *,
+    is_trained: bool,
 ) -> Iterator[str]:
-    """Yield a warning for each attribute that changes the values, or whose units are unknown."""
+    """Yield a warning for each attribute that changes stored values, or whose units are unknown.
+
+    Args:
+        is_trained: Whether a model or a dataset was made with these attributes in effect.
+
+    Raises:
+        DataError: An attribute would change values that do not come straight from a file.
+    """
     if values.dtype.kind not in "iuf":
         return
     has_file_type = "dtype" in encoding and np.dtype(encoding["dtype"]).name == values.dtype.name
     is_stored = has_file_type and encoding.keys().isdisjoint(_SCALING)
     if is_stored and values.dtype.kind != "f":
         return
+
+    def doubt(text: str, remedy: str) -> str:
+        if not (is_stored or is_trained):
+            raise DataError(f"is ambiguous: {text}", column=name, remedy=remedy)
+        return _warn(text, remedy)
+
     for key in (key for key in ATTRIBUTES if key in attributes):
         value = attributes[key]
         subject = f"the attribute {key} of {name!r}"
@@ -43,12 +62,10 @@ def doubt_attributes(
                 yield _warn(f"{subject} is ignored, because it may be in packed units", remedy)
             elif _changes(values, key, value):
                 text = f"{subject} makes some values missing, but may predate a computation"
-                yield _warn(text, f"{remedy}; if all are valid, only delete it")
-            elif has_packed_range(values, value, 4) and not is_stored:
-                yield _warn(f"{subject} excludes no value, but may be in packed units", remedy)
+                yield doubt(text, f"{remedy}; if all are valid, only delete it")
         # Assignments keep the encoding, so floats with a scale may be unpacked despite it.
         elif (key in _SCALING or not is_stored) and _changes(values, key, value):
-            yield _warn(
+            yield doubt(
                 f"{subject} is applied to its values, which may be decoded or computed already",
                 f"if they are, {deletion}; otherwise apply it with xarray.decode_cf(dataset)",
             )

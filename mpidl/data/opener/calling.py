@@ -158,7 +158,7 @@ def _spool_file(
     with _reporting_errors(path, opener):
         returned = opener(argument)
     if not isinstance(returned, Iterator):
-        return _spool_result(returned, path, opener.describe(), spool)
+        return _spool_result(returned, path, opener.describe(), spool, opener.is_trained)
     file = None
     while True:
         with _reporting_errors(path, opener):
@@ -170,7 +170,7 @@ def _spool_file(
         frame = getattr(returned, "gi_frame", None)
         is_in_function = frame and frame.f_code is getattr(opener.function, "__code__", None)
         origin = opener.describe(frame.f_lineno if frame and is_in_function else None)
-        part = _spool_result(value, path, origin, spool)
+        part = _spool_result(value, path, origin, spool, opener.is_trained)
         del value  # before the function computes the next result
         if file is None:
             file = part
@@ -204,7 +204,9 @@ def _check_kind(path: Path, origin: str, kind: ResultKind, expected: ResultKind)
         raise DataError(what, file=path, option="--open", remedy="give one type of result")
 
 
-def _spool_result(value: Any, path: Path, origin: str, spool: ArraySpool) -> _SpooledFile:
+def _spool_result(
+    value: Any, path: Path, origin: str, spool: ArraySpool, is_trained: bool
+) -> _SpooledFile:
     kind = find_result_kind(value)
     if kind is None:
         raise DataError(
@@ -217,7 +219,7 @@ def _spool_result(value: Any, path: Path, origin: str, spool: ArraySpool) -> _Sp
         )
     warnings: list[str] = []
     try:
-        converted = _convert(kind, value, warnings.append)
+        converted = _convert(kind, value, warnings.append, is_trained)
     except DataError as error:
         what = f"the result of {origin} {error.what}"
         raise DataError(what, file=path, column=error.column, remedy=error.remedy) from None
@@ -251,9 +253,9 @@ def _spool_result(value: Any, path: Path, origin: str, spool: ArraySpool) -> _Sp
     return _SpooledFile(kind, frozenset(names), [arrays], warnings)
 
 
-def _convert(kind: ResultKind, value: Any, warn: Callable[[str], None]) -> Any:
+def _convert(kind: ResultKind, value: Any, warn: Callable[[str], None], is_trained: bool) -> Any:
     if kind == "Dataset":
-        return convert_dataset(value, warn)
+        return convert_dataset(value, warn, is_trained=is_trained)
     if kind == "DataFrame":
         from mpidl.data.tables.stored import decode_pandas_categories
 

@@ -94,7 +94,10 @@ def convert_frame(frame: Any) -> arrow.Table:
 
 
 def convert_dataset(
-    dataset: Dataset, warn: Callable[[str], None] = logger.shared_warning
+    dataset: Dataset,
+    warn: Callable[[str], None] = logger.shared_warning,
+    *,
+    is_trained: bool = False,
 ) -> Dataset:
     """Return a Dataset in memory, without indexes, and with times as numbers in CF units.
 
@@ -102,6 +105,7 @@ def convert_dataset(
 
     Args:
         warn: Receives a warning for each attribute that may not fit the values.
+        is_trained: See `doubt_attributes`.
     """
     indexes = dataset.xindexes
     stacked = [str(dim) for dim in dataset.dims if dim in indexes and indexes.is_multi(dim)]
@@ -111,7 +115,7 @@ def convert_dataset(
     variables = {}
     for name, variable in dataset.variables.items():
         if name not in stacked:
-            converted = _convert_variable(variable, str(name), warn)
+            converted = _convert_variable(variable, str(name), warn, is_trained)
             # `read_xarray_grid` gives a variable only the scalar coordinates that it lists.
             own = [n for n in listed[name] if n in dataset.coords] + unlisted
             converted.encoding["coordinates"] = " ".join(own)
@@ -142,7 +146,9 @@ def _list_coordinates(variable: Variable) -> list[str]:
     return str(variable.encoding.get("coordinates") or "").split()
 
 
-def _convert_variable(variable: Variable, name: str, warn: Callable[[str], None]) -> Variable:
+def _convert_variable(
+    variable: Variable, name: str, warn: Callable[[str], None], is_trained: bool
+) -> Variable:
     import xarray
 
     dims = tuple(map(str, variable.dims))
@@ -162,7 +168,9 @@ def _convert_variable(variable: Variable, name: str, warn: Callable[[str], None]
         values = np.array([v if isinstance(v, bytes) else str(v) for v in values.tolist()])
     else:
         values = convert_array(values, name)
-        for text in doubt_attributes(name, values, attributes, variable.encoding):
+        for text in doubt_attributes(
+            name, values, attributes, variable.encoding, is_trained=is_trained
+        ):
             warn(text)
         for key in RANGE_ATTRIBUTES:
             if has_packed_range(values, attributes.get(key)):

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from msgspec import structs
 
-from mpidl.comm import launcher
 from mpidl.comm.context import Context, together
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.data.schema.manifest import holds_dataset
@@ -40,12 +39,14 @@ class Opener:
     Attributes:
         arguments: The values of --arg. The plan has only hashes of the credentials among them.
         folder: The working directory after the function's file was executed.
+        is_trained: Whether a model or an earlier dataset remembers a function.
     """
 
     function: Callable[..., object]
     plan: OpenerPlan
     arguments: Mapping[str, str] = field(repr=False)
     folder: Path = field(default_factory=Path.cwd)
+    is_trained: bool = False
 
     def locate(self, path: Path) -> Path:
         """Return an input's path. One that does not exist may be relative to `folder`."""
@@ -96,8 +97,6 @@ class OpenerChoice:
             return False
         is_code = is_custom_dataset(str(paths[0])) and not paths[0].exists()
         if is_code or holds_dataset(paths[0]):
-            if self.name and not launcher.rank():
-                logger.notice(f"--open has no effect on the dataset {paths[0]}")
             return False
         if format:
             raise ConfigError(
@@ -121,7 +120,7 @@ class OpenerChoice:
                 function = _load(_recall(stored, warns=is_root))
                 arguments = {**stored.arguments, **self.arguments}
                 plan = structs.replace(stored, arguments=hide_credentials(arguments))
-                opener = Opener(function, plan, arguments)
+                opener = Opener(function, plan, arguments, is_trained=stored is not None)
             _check_parameters(opener)
         if is_root and (not self.name or opener.arguments != self.arguments):
             logger.notice(f"reading the files like the training data: {write_options(opener.plan)}")
@@ -158,7 +157,7 @@ class OpenerChoice:
         if is_root:
             with chdir(folder):  # the file may have changed it
                 record_use(code, _describe_use(plan))
-        return Opener(function, plan, arguments)
+        return Opener(function, plan, arguments, is_trained=stored is not None)
 
 
 def write_options(plan: OpenerPlan) -> str:

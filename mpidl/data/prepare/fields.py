@@ -25,9 +25,10 @@ from mpidl.data.schema.field import (
 )
 from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
 from mpidl.data.schema.moments import Moments, find_unmarked_range, statistics_of
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
-from mpidl.data.sources.questions import IMPUTE, or_opener
+from mpidl.data.sources.questions import IMPUTE, or_opener, suggest_option
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.log import logger
@@ -36,6 +37,7 @@ from mpidl.messages import MessageText, Option, Phrase, list_names
 # A label with more classes must use a tenth of them; otherwise it holds years, postcodes or such
 SPARSE_CLASSES = 1000
 MANY = 20_000  # limit on the distinct label values that a rank tracks
+MAX_IMPUTED = 1 << 17  # columns of a vector that each have their own mean
 MAX_SEGMENTS = 1024  # bounds the moments that ranks exchange
 
 
@@ -68,9 +70,11 @@ class Tally:
     levels: Tally | None = None
 
     @classmethod
-    def of(cls, field: Field) -> Tally:
-        """Return an empty tally for a field."""
-        channels = channels_of(field.shape, named=bool(field.columns))
+    def of(cls, field: Field, *, imputes: bool = False) -> Tally:
+        """Return an empty tally for a field. With `imputes`, a long vector has a mean by column."""
+        is_imputed = imputes and field.role == "feature" and len(field.shape) == 1
+        is_imputed = is_imputed and field.shape[0] <= MAX_IMPUTED
+        channels = channels_of(field.shape, named=bool(field.columns) or is_imputed)
         if not has_statistics(field):
             return cls()
         tally = cls(Moments.empty(channels or 1), level_axes=tuple(find_level_axes(field)))
@@ -281,7 +285,8 @@ def complete_fields(
                 field = msgspec.structs.replace(field, role="other")
         counted = [tally for tally in tallies if tally.segments]
         if counted:
-            field = _with_statistics(shown, field, counted, missing=missing)
+            is_masked = field.role == "label" and any(tally.missing for tally in tallies)
+            field = _with_statistics(shown, field, counted, missing=missing or is_masked)
             if has_overflowed(field) and not allows_overflow:
                 raise DataError(
                     f"computing the standard deviation of {shown!r} overflows: it exceeds float64",
@@ -300,12 +305,17 @@ def note_values(
     fields: Mapping[str, Field],
     splits: Mapping[str, Sequence[Mapping[str, Tally]]],
     label_columns: Sequence[str] = (),
+    plan: ReadingPlan | None = None,
 ) -> None:
     """Log the missing, constant and doubtful values of each field, once for all splits.
 
     Args:
         fields: The result of `complete_fields` for one of the splits.
         splits: The tallies of each split, from each rank.
+        plan: How the samples were read, if they come from files to which options apply.
+
+    Raises:
+        DataError: An array of such files has an undeclared sentinel value.
     """
     of_table = any(field.columns for field in fields.values())
     for name, field in fields.items():
@@ -331,7 +341,7 @@ def note_values(
             logger.info(f"{subject} is constant within {' and '.join(constant)}")
         _note_coarse(shown, field, statistics)
         if not of_table:
-            _note_mark(name, field, _find_extent(moments), tallies)
+            _check_marks(name, field, _find_extent(moments), tallies, plan)
             _note_float_classes(name, field, _find_extent(moments))
 
 
@@ -450,20 +460,32 @@ def advise_on_gaps(field: Field) -> str:
     return MessageText("add ", IMPUTE, f", so that {effect}; or repair or remove that sample")
 
 
-def _note_mark(
-    name: str, field: Field, extent: tuple[float, float], tallies: Sequence[Tally]
+def _check_marks(
+    name: str,
+    field: Field,
+    extent: tuple[float, float],
+    tallies: Sequence[Tally],
+    plan: ReadingPlan | None,
 ) -> None:
-    """Warn if a field's minimum or maximum looks like an undeclared sentinel, such as -999."""
+    """Reject or note a minimum or maximum that looks like an undeclared sentinel, such as -999."""
+    if plan and plan.array(name).kind == "number":
+        return
     low = min(tally.extent[0] for tally in tallies)
     high = max(tally.extent[1] for tally in tallies)
     marks = [end for end in extent if are_marks(np.array([end])).all()]
-    if mark := find_mark(marks, low, high):
-        option = write_option("--missing-value", name, f"{mark[0]:g}")
-        effect = "the loss ignores it" if field.role == "label" else "the mean is imputed"
-        logger.info(
-            f"{name!r} has {mark[0]:g}, where all others lie between {low:g} and {high:g}: if it "
-            f"means a missing value, add {option} {IMPUTE}, so that {effect}"
+    mark, is_sure = find_mark(marks, low, high, whole=field.dtype[0] != "f") or (None, False)
+    if mark is None:
+        return
+    what = f"{name!r} has {mark:g}, where all others lie between {low:g} and {high:g}"
+    option = suggest_option(write_option("--missing-value", name, f"{mark:g}"))
+    remedy = MessageText("if it means a missing value, add ", option, " ", IMPUTE)
+    if plan and is_sure and not plan.columns:
+        remedy = MessageText(
+            remedy, f"; if it is data, add {write_option('--read', name, 'number')}"
         )
+        raise DataError(what, column=name, remedy=remedy)
+    effect = "the loss ignores it" if field.role == "label" else "the mean is imputed"
+    logger.info(f"{what}: {remedy}, so that {effect}")
 
 
 def _report_empty(name: str, field: Field, elements: Any) -> None:
@@ -471,7 +493,8 @@ def _report_empty(name: str, field: Field, elements: Any) -> None:
     place = int(np.argmin(elements))
     which = f"column {field.columns[place]!r} of " if field.columns else f"channel {place} of "
     what = f"{which if np.size(elements) > 1 else ''}{name!r} has no values in any sample"
-    if len(field.shape) == 1 or not np.any(elements):
+    is_narrow = len(field.shape) == 1 and channels_of(field.shape, named=bool(field.columns))
+    if is_narrow or not np.any(elements):
         raise DataError(
             what,
             column=name,

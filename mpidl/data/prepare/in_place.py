@@ -46,12 +46,14 @@ class PlacedSplit:
         windows: The samples, if `manifest` describes their time steps.
         optional: See `Source.optional_labels`.
         missing: Whether missing values are imputed.
+        padded: The labels that are padded with missing values.
     """
 
     manifest: Manifest
     windows: StoredWindows | None
     optional: list[str]
     missing: bool
+    padded: tuple[str, ...]
 
 
 def place_samples(source: Source, specified: ReadingPlan, *, is_split: bool) -> PlacedSplit:
@@ -87,7 +89,8 @@ def place_samples(source: Source, specified: ReadingPlan, *, is_split: bool) -> 
         manifest = replace(manifest, samples=len(numbers), table=table)
     optional = source.optional_labels if source.separate else []
     manifest = with_source_grids(manifest, source)
-    return PlacedSplit(manifest, windows, optional, source.missing)
+    padded = tuple(name for name, known in source.metadata.items() if known.get("is_padded"))
+    return PlacedSplit(manifest, windows, optional, source.missing, padded)
 
 
 def _find_rows(

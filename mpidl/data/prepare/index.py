@@ -22,6 +22,7 @@ from mpidl.data.formats.sample_list import is_sample_list
 from mpidl.data.prepare.fields import (
     Tally,
     absent_classes,
+    advise_on_gaps,
     complete_fields,
     has_statistics,
     local_segments,
@@ -36,7 +37,7 @@ from mpidl.data.prepare.source_checks import (
     find_mismatches,
     find_source_shards,
     list_source_defects,
-    warn_of_mismatches,
+    refuse_mismatches,
 )
 from mpidl.data.prepare.writer import write_origins
 from mpidl.data.schema.field import Arrays, Field
@@ -47,6 +48,8 @@ from mpidl.data.schema.manifest import (
     stored_fields,
 )
 from mpidl.data.schema.missing import MissingValues, with_nan
+from mpidl.data.schema.plan import OPEN
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.series_windows import with_windows
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.arrays.shard_index import index_file_name, write_index_file
@@ -56,6 +59,7 @@ from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import remove_tree, sync, writing
 from mpidl.log import WarningText, Writer, logger, route_notes
+from mpidl.messages import MessageText
 from mpidl.storage import choose_protection, current_operation
 
 READ_BYTES = 32 << 20  # bytes of samples per read
@@ -72,6 +76,7 @@ class IndexOptions(SampleChoice):
         sample: Fraction of the samples from which the statistics are estimated.
         overwrite: Replace an existing dataset.
         unpack: Apply `scale_factor` and `add_offset` while reading.
+        accept_changes: Index shards that do not match the checksums of their dataset.
     """
 
     checksum: bool = False
@@ -79,6 +84,7 @@ class IndexOptions(SampleChoice):
     sample: float = 1.0
     overwrite: bool = False
     unpack: bool = True
+    accept_changes: bool = False
 
 
 @dataclass
@@ -129,7 +135,7 @@ def index_files(
         plan, sources = _plan(paths, options, context)
         for text, is_warning in plan.notes.items():
             note(WarningText(text) if is_warning else text)
-        own = _check_sources(plan, sources, context, note)
+        own = _check_sources(plan, sources, options, context)
         protection = choose_protection(context=context)  # a manifest has statistics and names
 
         def save(name: str, manifest: Manifest) -> None:
@@ -173,17 +179,18 @@ def _abandon(unfinished: Path, error: MpidlError, paths: Sequence[Path], context
 
 
 def _check_sources(
-    plan: _Plan, sources: Mapping[str, Source], context: Context, note: Writer
+    plan: _Plan, sources: Mapping[str, Source], options: IndexOptions, context: Context
 ) -> dict[str, Shard | None]:
     """Verify `plan.shards`, and return them, with None for each that differs. Collective."""
     differing = find_mismatches(plan.shards, context)
-    if differing and context.is_root:
+
+    def refuse() -> None:
         metadata = next(iter(sources.values())).metadata.values()
         blocks = {known["blocks"] for known in metadata if "blocks" in known}
-        for text in warn_of_mismatches(
-            differing, (s.manifest for s in plan.splits.values()), blocks
-        ):
-            note(text)
+        refuse_mismatches(differing, (s.manifest for s in plan.splits.values()), blocks)
+
+    if differing and not options.accept_changes:
+        context.on_root(refuse, "verifying the shards")
     return {file: None if file in differing else shard for file, shard in plan.shards.items()}
 
 
@@ -331,7 +338,8 @@ class _Scan:
 
     def read_all(self) -> None:
         """Fill `missing` and `tallies`. Collective."""
-        tallies = {name: Tally.of(field) for name, field in self.plan.manifest.fields.items()}
+        fields = self.plan.manifest.fields
+        tallies = {n: Tally.of(field, imputes=self.plan.missing) for n, field in fields.items()}
         for names, rows in self.list_passes():
             self.missing |= self._read(names, rows, tallies)
         tallies |= {name: Tally() for name in self._list_empty()}
@@ -377,7 +385,8 @@ class _Scan:
 
     def _allows_missing(self, name: str) -> bool:
         """Return whether missing values of a field get imputed or masked."""
-        return self.plan.missing and has_statistics(self.plan.manifest.fields[name])
+        is_allowed = self.plan.missing or name in self.plan.padded
+        return is_allowed and has_statistics(self.plan.manifest.fields[name])
 
     def _list_empty(self) -> list[str]:
         """Return the dense fields that were not read, or have no valid sample."""
@@ -399,12 +408,16 @@ class _Scan:
                 known,
                 parts,
                 samples,
-                missing=bool(gaps),
+                missing=self.plan.missing,
                 optional=self.plan.optional,
                 is_split=True,
             )
+            for name in sorted(missing.keys() - gaps):
+                self._refuse_fill_values(name)
             if self is splits[-1]:
-                note_values(completed, {split.folder.name: split.tallies for split in splits})
+                tallies = {split.folder.name: split.tallies for split in splits}
+                plan = self.plan.manifest.plan or OPEN
+                note_values(completed, tallies, plan=plan.with_words(self.options.plan))
         for name, counts in missing.items():
             if counts.samples and name not in gaps:
                 logger.info(counts.describe(name, fields[name].fill))
@@ -417,6 +430,19 @@ class _Scan:
             )
             for name, field in fields.items()
         }
+
+    def _refuse_fill_values(self, name: str) -> None:
+        """Reject declared fill values that training would take for data, as `mpidl shard` does."""
+        field, count = self.plan.manifest.fields[name], self.missing[name].filled
+        if count and has_statistics(field) and self.options.plan.array(name).kind != "number":
+            raise DataError(
+                f"{name!r} has values that its file declares missing in {count:,} samples",
+                column=name,
+                remedy=MessageText(
+                    advise_on_gaps(field),
+                    f"; if they are data, add {write_option('--read', name, 'number')}",
+                ),
+            )
 
     def _checksums(self, hashed: dict[str, tuple[Path, Shard]]) -> tuple[Shard, ...]:
         """Write the block checksums on all ranks, and return the complete shards. Collective.

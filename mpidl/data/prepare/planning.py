@@ -17,7 +17,13 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.dated import find_thinning, select_samples
-from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
+from mpidl.data.prepare.matching import (
+    find_earlier,
+    fit_to,
+    load_earlier,
+    options_like,
+    with_classes_of,
+)
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
 from mpidl.data.prepare.run_warnings import (
     warn_of_counted_steps,
@@ -34,6 +40,7 @@ from mpidl.data.sources.grids.aligning import (
     align_source,
     report_step,
 )
+from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.layout.row_ids import require_same_ids
 from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
 from mpidl.data.sources.samples import pad_ragged
@@ -45,6 +52,7 @@ from mpidl.errors import ConfigError, DataError
 
 ALL_ROWS = (0, None)
 OpenCode = Callable[[dict[str, Any]], Source]  # takes the arguments of `open_source`
+SAMPLE_AXES = {"sample", "time", *PLACE_NAMES}
 
 
 @dataclass(frozen=True)
@@ -107,6 +115,8 @@ def plan_samples(
                     remedy="omit --split, or select one part to split: --part train",
                 )
             parts = {name: planner.open(None, part=name) for name in source.parts}
+            first = parts[source.parts[0]]
+            parts = {n: with_classes_of(part, first, planner.where) for n, part in parts.items()}
     masks = {name: planner.find_kept(part, context) for name, part in parts.items()}
     with together(context, "cutting the series"):
         parts = {name: planner.select(part, *masks[name]) for name, part in parts.items()}
@@ -155,6 +165,9 @@ class _Planner:
         else:
             self._windows.check()
             given["plan"] = ReadingPlan(series=SeriesPlan()).with_words(given["plan"])
+        is_picked = any(pick.dimension in SAMPLE_AXES for pick in choice.plan.picks)
+        if is_picked or choice.skip_empty or (choice.rows != ALL_ROWS and "rows" not in given):
+            given["trims"] = True
         self._given = given
 
     def open(self, context: Context | None, **more: str) -> Source:
@@ -179,7 +192,8 @@ class _Planner:
                 require_same_ids(source, self._windows is not None)
             if pad is not None:
                 fields = earlier.fields if earlier else {}
-                source = pad_ragged(source, pad, {name: f.shape for name, f in fields.items()})
+                shapes = {name: field.shape for name, field in fields.items()}
+                source = pad_ragged(source, pad, shapes, masks_labels=self._masks_padding(source))
             if earlier is not None:
                 source = fit_to(source, earlier, self.where)
                 source = replace(source, notes=(*source.notes, *self._note_added(source, earlier)))
@@ -187,6 +201,13 @@ class _Planner:
             if self._choice.label_files:
                 specified["label"] = ()
             return with_file_plan(source, specified, given["plan"].files, pad, self._windows)
+
+    def _masks_padding(self, source: Source) -> bool:
+        """Return whether padded labels are missing, and not numbers as the user or --like says."""
+        if self._earlier is not None:
+            return any(field.present < 1 for field in self._earlier.fields.values())
+        labels = (name for name, field in source.fields.items() if field.role == "label")
+        return all(self._choice.plan.array(name).kind != "number" for name in labels)
 
     def _note_added(self, source: Source, earlier: Manifest) -> list[str]:
         """Name the features that the dataset of --like has not selected. Programs may read them."""
@@ -287,7 +308,9 @@ class _Planner:
         notes = []
         if choice.pad is not None and not (source.sizes or self._earlier):
             notes.append("--pad has no effect: all samples have the same shape")
-        padded = [repr(name) for name in source.sizes if _is_numeric_label(source.fields[name])]
+        labels = [name for name in source.sizes if _is_numeric_label(source.fields[name])]
+        masks = self._masks_padding(source)
+        padded = [repr(n) for n in labels if not (masks and "float" in source.fields[n].dtype)]
         if padded and choice.pad is not None and not math.isnan(choice.pad):
             notes.append(
                 f"--pad also fills the label {', '.join(padded)} with {choice.pad:g}, which counts "

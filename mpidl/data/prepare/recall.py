@@ -47,6 +47,7 @@ def with_file_plan(
         options={key: specified[key] for key in get_args(FileOption) if key in specified},
         axes={name: names for name, names in axes.items() if names},
         pad="" if pad is None else str(pad),
+        masks_labels=any(known.get("is_padded") for known in source.metadata.values()),
         windows=windows and (windows.frames, windows.ahead),
     )
     if files == FilePlan():
@@ -241,7 +242,9 @@ def _padded(source: Source, files: FilePlan) -> Source:
             axes = {axis for axis, (size, most) in sizes if not most or (files.pad and size < most)}
             variable[name] = tuple(sorted({*axes, *fields[name].axes}))
     source = with_variable_axes(source, variable)
-    return pad_ragged(source, float(files.pad), files.shapes) if files.pad else source
+    if not files.pad:
+        return source
+    return pad_ragged(source, float(files.pad), files.shapes, masks_labels=files.masks_labels)
 
 
 def _count_fit(source: Source, files: FilePlan, *, has_labels: bool) -> int:

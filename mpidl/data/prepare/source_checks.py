@@ -20,7 +20,6 @@ from mpidl.data.sources.hdf5_discovery import absolute_path
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.data.storage.verification import ChecksumPolicy, matches_manifest
 from mpidl.errors import DataError, MpidlError
-from mpidl.log import WarningText
 
 _MISMATCH = "does not match its checksums, so it is damaged or was edited"
 
@@ -58,24 +57,28 @@ def _list_samples(blocks: SampleBlocks, files: Collection[str]) -> list[int]:
     return list(np.flatnonzero(blocks.per_sample(is_listed[blocks.files.values])).tolist())
 
 
-def warn_of_mismatches(
+def refuse_mismatches(
     files: set[str], splits: Iterable[Manifest], sources: Iterable[SampleBlocks]
-) -> list[WarningText]:
-    """Return a warning if the splits take samples from any of these files."""
+) -> None:
+    """Raise a `DataError` if the splits take samples from any of these files."""
     used = sorted(files & {file for split in splits for file in _list_used_files(split)})
     if not used:
-        return []
+        return
     samples = [sample for blocks in sources for sample in _list_samples(blocks, used)]
     others = f", like {len(used) - 1:,} more: {', '.join(used[1:6])}" if used[1:] else ""
-    text = (
-        f"{used[0]} {_MISMATCH}{others}; the index accepts the present content\n  what to do: "
-        f"restore it, or omit its samples with {write_omission('--isel', 'sample', samples)}"
+    raise DataError(
+        _MISMATCH + others,
+        file=used[0],
+        option="--accept-changes",
+        remedy=f"restore it, or omit its samples with {write_omission('--isel', 'sample', samples)}"
+        "; if you have edited it, add --accept-changes",
     )
-    return [WarningText(text)]
 
 
 def list_source_defects(error: MpidlError, paths: Sequence[Path]) -> list[str]:
     """Return warnings about defects of the source datasets that may explain an error."""
+    if error.option == "--accept-changes":  # it describes the defect itself
+        return []
     manifests = {path: manifest for path in paths if (manifest := load_published(path))}
     warnings = []
     suspect = error.file

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 
 ANY_CASE, EXACT_CASE = "any case", "exact case"  # the values of `ColumnPlan.form` for categories
+CASE = "letter case"  # begins the keys of `Field.reference` with these values, if there is no plan
 _PLAIN = re.compile(r"(?=(?:.*?[^\W\d_]){4})[^\W\d_]+(?:[ '_-]+[^\W\d_]+)*")
 
 

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.grid_comparison import JoinedGrid
-from mpidl.data.schema.packing import Fill
+from mpidl.data.schema.packing import Fill, Marks
 from mpidl.data.schema.plan import AxisNames, Role
 from mpidl.data.schema.projection import OF_PROJECTION, warn_of_projection
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
@@ -368,6 +368,8 @@ class FieldMetadata(TypedDict, total=False):
     reference: Reference
     columns: tuple[str, ...]
     fill: Fill | None
+    marks: Marks  # the declared missing values that reading has replaced with NaN
+    is_padded: bool  # with NaN, which a label may then have without `Source.missing`
     encoded: Encoded
     fits_float32: bool  # see `Packing.fits_float32`
     axis_names: AxisNames

@@ -87,14 +87,6 @@ def find_fill(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
     return (fill if isinstance(fill, Marks) else Marks((fill,))).find(array)
 
 
-def note_ignored_marks(name: str, marks: Marks) -> str:
-    """Return a note that declared missing values are read as data, as an older model expects."""
-    return (
-        f"{name!r} declares missing values ({marks}), but the model has no reading plan: they are "
-        "treated as in the release that trained it, which read some of them as data"
-    )
-
-
 @dataclass(frozen=True)
 class Packing:
     """How a variable is encoded under the CF conventions: dtype, scale, offset and missing values.

@@ -69,6 +69,7 @@ class ArrayPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         unit: Physical unit, as named by the file.
         missing: Missing values in addition to those declared by attributes.
         why: Human-readable reason for `axes`.
+        form: "any case" or "exact case" for the strings of a label; None if undecided.
     """
 
     axes: Axes = ()
@@ -77,6 +78,7 @@ class ArrayPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     unit: Text | None = None
     missing: Cells = ()
     why: Text = ""
+    form: Text | None = None
 
 
 class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -120,6 +122,7 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         axes: The values of --axes by array; "" is the default.
         pad: The value of --pad, as a string because JSON has no NaN.
         windows: The values of --frames and --ahead.
+        masks_labels: Whether labels of floats are padded with missing values instead of `pad`.
     """
 
     shapes: Mapping[str, tuple[int, ...]] = {}
@@ -130,6 +133,7 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     axes: Mapping[str, Axes] = {}
     pad: Annotated[str, Meta(pattern=r"^(|nan|-?inf|-?\d+(\.\d+)?(e[+-]\d+)?)\Z")] = ""
     windows: tuple[int, int] | None = None
+    masks_labels: bool = False
 
 
 class OpenerPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -230,6 +234,10 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     @property
     def label_columns(self) -> tuple[str, ...]:
         return tuple(name for name, column in self.columns.items() if column.role == "label")
+
+    def case_rule(self, name: str) -> str | None:
+        """Return the `form` that says whether letter case tells the classes of a field apart."""
+        return self.array(name).form or self.column(name).form
 
     def missing_in(self, name: str) -> Cells:
         """Return the user-declared missing values that apply to an array."""

@@ -136,10 +136,10 @@ AXES: dict[str, Axis] = {axis: axis for axis in get_args(Axis)}
 _AXIS_SYNONYMS: dict[Axis, tuple[str, ...]] = {
     "sample": ("samples", "member", "n"),
     "time": ("t",),
-    "channel": ("channels", "level", "levels", "band", "bands", "z", "depth"),
+    "channel": ("channels", "level", "levels", "band", "bands", "depth"),
     "y": ("lat", "latitude", "height", "row", "rows"),
     "x": ("lon", "longitude", "width", "column", "columns"),
-    "other": ("node", "nodes", "cell", "cells", "point", "points", "particle", "particles"),
+    "other": ("z", "node", "nodes", "cell", "cells", "point", "points", "particle", "particles"),
 }
 AXES |= {word: axis for axis, words in _AXIS_SYNONYMS.items() for word in words}
 
@@ -290,6 +290,8 @@ def _parse_keywords(name: str, words: str, marks: dict[str, list[str]]) -> Readi
                 override = override.with_words(ReadingPlan({name: ColumnPlan(kept=True)}))
         elif word in FORMS:
             override = ReadingPlan({name: ColumnPlan(form=FORMS[word])})
+            if FORMS[word] in (ANY_CASE, EXACT_CASE):
+                override = _column_or_array(name, {"form": FORMS[word]})
         elif word == "scaled":
             override = ReadingPlan({name: ColumnPlan("number", unit=SCALED)})
         elif word in SERIES:

@@ -189,7 +189,8 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
         _check_lengths(chosen, maps, path)
         datasets = {name: trusted_dataset(file, name, path) for name in chosen}
-        unwritten = {name: find_unwritten(item, path) for name, item in datasets.items()}
+        arrays = [(item, 0) for item in datasets.values()]
+        unwritten = {name: find_unwritten(item, path, 0, arrays) for name, item in datasets.items()}
         grids = {name: read_hdf5_grid(item, path) for name, item in datasets.items()}
     names = field_names(chosen)
     rows = next(iter(chosen.values())).samples

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Reference
+from mpidl.data.schema.field import FieldMetadata, Reference
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
 from mpidl.data.sources import tiff
 from mpidl.data.sources.questions import or_opener
@@ -68,10 +68,16 @@ class ImageReader:
     Args:
         known: The `reference` of a trained model's images; supplies defaults for `options`.
         prefers_pillow: Use Pillow for all TIFF files, as for a `reference` without the key "tiff".
+        applies_nodata: Whether the nodata value of integer TIFF files marks missing pixels.
     """
 
     def __init__(
-        self, options: ImageOptions, known: Reference | None = None, *, prefers_pillow: bool = False
+        self,
+        options: ImageOptions,
+        known: Reference | None = None,
+        *,
+        prefers_pillow: bool = False,
+        applies_nodata: bool = False,
     ) -> None:
         known = known or {}
         self._size = _parse_size(options.size or str(known.get("image_size", "")))
@@ -82,11 +88,15 @@ class ImageReader:
         self._has_bands = False  # whether the first image is a TIFF file with several channels
         self._notes: dict[str, str] = {}  # note -> the first file that it applies to
         self._described = False
+        self._applies_nodata = applies_nodata
+        self._nodata: float | None = None  # of the first image
 
     @classmethod
     def for_roles(cls, options: ImageOptions, roles: Roles, name: str = "image") -> ImageReader:
         """Return a reader for the field `name` that matches a trained model, if any."""
-        return cls(options, roles.known.get(name), prefers_pillow=roles.training.unplanned)
+        known = roles.known.get(name)
+        applies = "nodata" in (known or {}) if roles.known else not roles.plan.array(name).kind
+        return cls(options, known, prefers_pillow=roles.training.unplanned, applies_nodata=applies)
 
     @cached_property
     def _pillow(self) -> Any:
@@ -107,6 +117,7 @@ class ImageReader:
             "image_size": self._size and "{}x{}".format(*self._size),
             # "converted" allows dropping bands, because the user chose the colors.
             "tiff": not self._prefers_pillow and ("converted" if self._converts else "exact"),
+            "nodata": self._nodata is not None and "missing",
         }
         return {name: str(value) for name, value in settings.items() if value}
 
@@ -122,9 +133,10 @@ class ImageReader:
             plan = (source.plan or OPEN).with_words(ReadingPlan(arrays={name: axes}))
             source = replace(source, plan=plan)
         notes = (*source.notes, *(f"{path}: {note}" for note, path in self._notes.items()))
-        return source.with_metadata(
-            {name: {"reference": self.reference}}, notes=notes, is_scattered=True
-        )
+        known: FieldMetadata = {"reference": self.reference}
+        if self._nodata is not None:
+            known["fill"] = int(self._nodata)
+        return source.with_metadata({name: known}, notes=notes, is_scattered=True)
 
     def _note(self, note: str, path: Path) -> None:
         if note not in self._notes and self._described:
@@ -141,6 +153,7 @@ class ImageReader:
             return self.from_raster(tiff.read_tiff(path, file), path)
         try:
             with self.opened(path, file) as image:
+                self._refuse_deep_colors(image, path)
                 notes = _note_losses(image)
                 array = self._convert(image)
         except DataError:
@@ -150,6 +163,17 @@ class ImageReader:
         for note in notes:
             self._note(note, path)
         return self._like_first(array, path)
+
+    def _refuse_deep_colors(self, image: Image, path: Path) -> None:
+        """Reject a first image that would lose half of its bits, unless colors were chosen."""
+        is_open = self._first is None and not (self._colors or self._prefers_pillow)
+        if is_open and _has_deep_colors(image):
+            raise DataError(
+                "has colors of 16 bits, of which only 8 can be read from this format",
+                file=path,
+                option="--colors",
+                remedy="convert the images to TIFF to keep all bits, or add --colors rgb",
+            )
 
     def decode(self, data: bytes) -> NDArray[Any]:
         """Decode an untrusted image like `read`, but only with Pillow, which limits its size."""
@@ -169,6 +193,8 @@ class ImageReader:
             return False
         try:
             with warnings.catch_warnings(action="ignore"), self._pillow.open(file or path) as image:
+                if self._applies_nodata and tiff.NODATA in image.tag_v2 and image.mode != "P":
+                    return True
                 return bool(
                     image.is_animated if self._prefers_pillow else not tiff.is_plain_tiff(image)
                 )
@@ -191,7 +217,27 @@ class ImageReader:
                 self._colors = "bands"
         if self._first is None:
             self._has_bands = self._colors == "bands"
-        return self._like_first(self._resized(pixels), path)
+        return self._like_first(self._with_nodata(pixels, raster, path), path)
+
+    def _with_nodata(self, pixels: NDArray[Any], raster: tiff.Raster, path: Path) -> NDArray[Any]:
+        """Resize the pixels, and give each that touches a missing one the first nodata value."""
+        resized, nodata = self._resized(pixels), raster.nodata
+        if nodata is None or not self._applies_nodata:
+            return resized
+        if self._first is None and nodata.is_integer():
+            self._nodata = nodata
+        missing = raster.channels_last() == nodata
+        if not missing.any():
+            return resized
+        if self._nodata is None:
+            what = f"has pixels with the nodata value {nodata:g}, but the first image declares none"
+            remedy = "declare it in all files; if such pixels are data, add --read image=number"
+            raise DataError(what, file=path, remedy=remedy)
+        if missing.shape != pixels.shape:  # the colors were converted
+            missing = np.atleast_3d(missing).any(axis=-1)
+        resized = resized.copy()
+        resized[self._resized(missing.astype(np.float32)) > 0] = self._nodata
+        return resized
 
     def _to_colors(self, raster: tiff.Raster, path: Path) -> NDArray[Any]:
         """Convert the bands of a color TIFF to RGB or gray, keeping the dtype."""
@@ -346,18 +392,20 @@ def _has_transparency(image: Image) -> bool:
 def _note_losses(image: Any) -> list[str]:
     """Return notes on the data, such as transparency, that decoding a Pillow image will lose."""
     if image.format == "TIFF":
-        nodata = image.tag_v2.get(tiff.NODATA)
-        if not tiff.is_plain_tiff(image):
-            return [_NARROWED]
-        return [] if nodata is None else [tiff.note_nodata(str(nodata))]
+        return [] if tiff.is_plain_tiff(image) else [_NARROWED]
     notes = [_ON_WHITE] if _has_transparency(image) else []
+    if _has_deep_colors(image):
+        notes.append("colors of 16 bits are reduced to 8 bits; TIFF files keep all bits")
+    return notes
+
+
+def _has_deep_colors(image: Any) -> bool:
+    """Return whether a PNG or PPM image has 16 bits for each color, which Pillow reduces to 8."""
     # The decoder's arguments hold the raw mode of a PNG file, and the maximum of a PPM file.
     arguments = image.tile[0][3] if image.tile else ""
     is_deep = ";16" in str(arguments) if image.format == "PNG" else False
     is_deep |= image.format == "PPM" and isinstance(arguments, tuple) and arguments[-1] > 255
-    if is_deep and not image.mode.startswith("I"):
-        notes.append("colors of 16 bits are reduced to 8 bits; TIFF files keep all bits")
-    return notes
+    return is_deep and not image.mode.startswith("I")
 
 
 def _rounded(values: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -15,12 +14,18 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
+from mpidl.data.schema.categories import (
+    EXACT_CASE,
+    find_case_twins,
+    match_spelling,
+    merge_spellings,
+)
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import Packing
-from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, Kind, ReadingPlan
+from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, Kind, ReadingPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.questions import suggest_option
-from mpidl.data.sources.source import MISSING, Source, locate_sample
+from mpidl.data.sources.source import MISSING, Roles, Source, locate_sample
 from mpidl.data.storage.described.slices import are_one_hot, to_class_name
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
@@ -246,16 +251,14 @@ def _no_class(
     return DataError(f"{name!r} of {sample} {what}", file=file or where, column=name, remedy=remedy)
 
 
-def number_words(source: Source, where: str, *, unlabeled: bool = False) -> Source:
+def number_words(source: Source, where: str, roles: Roles) -> Source:
     """Return the source with its string label replaced by class indices in alphabetical order.
 
-    A source is unchanged unless it has exactly one label with one string per sample.
-
-    Args:
-        unlabeled: Give an empty label the class -1 instead of rejecting it.
+    A source is unchanged unless it has exactly one label with one string per sample. With
+    `roles.unlabeled`, a missing label gets the class -1.
 
     Raises:
-        DataError: A label is empty or not valid UTF-8.
+        DataError: A label is empty or not valid UTF-8, or the classes are ambiguous.
     """
     labels = [
         name
@@ -265,10 +268,15 @@ def number_words(source: Source, where: str, *, unlabeled: bool = False) -> Sour
     if len(labels) != 1:
         return source
     (label,) = labels
-    words = _all_words(source, label, where, unlabeled=unlabeled)
-    names, numbers = np.unique(words, return_inverse=True)
-    numbers -= "" in names  # the empty string sorts first
-    classes = tuple(filter(None, map(str, names)))
+    words = _all_words(source, label, where, roles)
+    spellings, numbers, counts = np.unique(words, return_inverse=True, return_counts=True)
+    seen = {str(word): int(count) for word, count in zip(spellings, counts, strict=True) if word}
+    given = next(iter(roles.labels), label)  # the label of records has the name of its column
+    if roles.training == UNTRAINED and not roles.known:
+        refuse_gap_as_class(seen, given, roles.plan.array(given).kind, where)
+    classes, number_of = choose_classes(seen, given, roles, where)
+    numbers = np.array([number_of.get(word, -1) for word in spellings.tolist()])[numbers]
+    source = with_case_rule(source, label, roles.plan.case_rule(given))
 
     def read(start: int, stop: int) -> Arrays:
         return {**source.read(start, stop), label: column(label, start, stop)}
@@ -283,26 +291,78 @@ def number_words(source: Source, where: str, *, unlabeled: bool = False) -> Sour
     return coded.with_metadata({label: metadata}, read=read, column=column)
 
 
-def doubtful_words(
-    names: Iterable[str], kind: str = "classes", *, in_table: bool = False
-) -> list[str]:
-    """Return a note if a class name looks like a missing value or like a misspelled duplicate.
+def choose_classes(
+    counts: Mapping[str, int], name: str, roles: Roles, where: str
+) -> tuple[tuple[str, ...], dict[str, int]]:
+    """Return the sorted class names, and the class index of each spelling in `counts`.
 
-    Args:
-        names: Distinct names.
-        kind: What the names are, for the note.
-        in_table: Whether they come from a table, to whose strings --missing-value applies.
+    For a trained model each spelling stays a class, which `match_classes` later finds in the model.
+
+    Raises:
+        DataError: Only letter case tells two short names apart.
     """
+    form = roles.plan.case_rule(name)
+    if roles.known or roles.training != UNTRAINED:
+        form = EXACT_CASE
+    classes = tuple(sorted(merge_spellings(counts, form)))
+    if not form and (twins := find_case_twins(classes)):
+        raise DataError(
+            f"the label {name!r} has {twins[0]!r} and {twins[1]!r}, which may be one class or two",
+            file=where,
+            column=name,
+            remedy=advise_on_twins(name),
+        )
+    numbers = {word: number for number, word in enumerate(classes)}
+    match = match_spelling(classes, form)
+    return classes, {word: numbers[match(word)] for word in counts}
+
+
+def advise_on_twins(name: str) -> MessageText:
+    """Return the remedy for two categories of a column or label that differ only in case."""
+    return MessageText(
+        "add ",
+        suggest_option(write_option("--read", name, "exactcase")),
+        f" if letter case tells them apart, or {write_option('--read', name, 'anycase')} if it "
+        "does not",
+    )
+
+
+def with_case_rule(source: Source, label: str, form: str | None) -> Source:
+    """Record in the source's plan whether letter case tells the classes of a label apart."""
+    rule = ReadingPlan(arrays={label: ArrayPlan(form=form)})
+    return replace(source, plan=(source.plan or OPEN).with_words(rule)) if form else source
+
+
+def match_classes(source: Source, words: Iterable[str], classes: Collection[str]) -> list[str]:
+    """Return the class names `words` of a source as a trained model's `classes` spell them."""
+    forms = (array.form for array in (source.plan or OPEN).arrays.values())
+    return list(map(match_spelling(classes, next(filter(None, forms), None)), words))
+
+
+def refuse_gap_as_class(words: Iterable[str], name: str, kind: Kind | None, where: str) -> None:
+    """Reject a class such as "NA", which may be a country or no label, unless `kind` is given."""
+    for word in sorted(word for word in words if word.lower() in MISSING and not kind):
+        raise DataError(
+            f"the label {name!r} has {word!r}, which may be a class or a missing label",
+            file=where,
+            column=name,
+            remedy=MessageText(
+                "add ",
+                suggest_option(write_option("--read", name, "class")),
+                f" if it is a class, or {write_option('--missing-value', name, word)} "
+                "--skip-unlabeled if it is not",
+            ),
+        )
+
+
+def doubtful_words(names: Iterable[str], kind: str = "classes") -> list[str]:
+    """Return a note if two of the distinct `names`, which are `kind`, differ only in separators."""
     seen: dict[str, str] = {}
     for name in names:
-        if name.lower() in MISSING:
-            if kind != "classes":
-                return [f"{name!r} is one of them"]
-            skip = f"--missing-value {shlex.quote(name)} --skip-unlabeled"
-            remedy = f"add {skip}" if in_table else "remove its samples"
-            return [f"{name!r} is a class; if it means a missing label, {remedy}"]
+        if name.lower() in MISSING and kind != "classes":
+            return [f"{name!r} is one of them"]
         key = re.sub(r"(?<!^)[\s_-]+", " ", normalize("NFKC", name.strip()).casefold()).strip(" .")
-        if key in seen:
+        if seen.get(key, name).casefold() != name.casefold():
             return [
                 f"{seen[key]!r} and {name!r} are two {kind}; if they are the same, fix the spelling"
             ]
@@ -310,13 +370,15 @@ def doubtful_words(
     return []
 
 
-def _all_words(source: Source, label: str, where: str, *, unlabeled: bool) -> NDArray[Any]:
+def _all_words(source: Source, label: str, where: str, roles: Roles) -> NDArray[Any]:
     words: list[str] = []
+    gaps = {gap for name in (label, *roles.labels[:1]) for gap in roles.plan.missing_in(name)}
     for start in range(0, source.samples, _PIECE):
         stop = min(start + _PIECE, source.samples)
         for text in source.read_field(label, start, stop).tolist():
             word = to_class_name(text)
-            if not (word or unlabeled):
+            word = "" if word in gaps else word
+            if not (word or roles.unlabeled):
                 file, sample = locate_sample(source, len(words), label)
                 raise DataError(
                     f"{sample} has {text!r} as its label {label!r}, which is not a valid class",

@@ -12,6 +12,8 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import Arrays, FieldMetadata, Shape, to_storable
+from mpidl.data.schema.missing import may_be_mark
+from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
 from mpidl.data.schema.ragged import Integers, Ragged
 from mpidl.data.sources.source import Source, gather_ranks, rank_range
 from mpidl.errors import DataError
@@ -205,11 +207,14 @@ def _read(store: SampleStore, columns: Mapping[str, _FieldLayout], start: int, s
     return arrays
 
 
-def pad_ragged(source: Source, fill: float, shapes: Mapping[str, Shape]) -> Source:
+def pad_ragged(
+    source: Source, fill: float, shapes: Mapping[str, Shape], *, masks_labels: bool = False
+) -> Source:
     """Return the source with its ragged fields, except strings, padded to one shape.
 
     Args:
         shapes: The padded shapes of some fields; default: the longest lengths of all samples.
+        masks_labels: Pad labels of floats with NaN instead, so that the loss ignores the padding.
 
     Raises:
         DataError: A field cannot hold `fill`, or has a sample that exceeds its shape.
@@ -229,9 +234,20 @@ def pad_ragged(source: Source, fill: float, shapes: Mapping[str, Shape]) -> Sour
                 "with augment.patch and data.tile"
             )
             raise DataError(what, column=name, option="--like", remedy=remedy)
-    padded = source.with_arrays(_changing(shapes, lambda array, shape: array.padded(fill, shape)))
-    stored = {"pad": fill if np.isfinite(fill) else str(fill)}  # JSON has only finite numbers
-    padded = padded.with_slices(dict.fromkeys(fields, stored))
+    masked = [n for n, f in fields.items() if f.role == "label" and f.dtype.startswith("float")]
+    fills = dict.fromkeys(fields, fill) | dict.fromkeys(masked if masks_labels else (), np.nan)
+
+    def pad(name: str, array: Any, start: int) -> Any:
+        return array.padded(fills[name], shapes[name]) if name in fields else array
+
+    # JSON has only finite numbers.
+    stored = {n: {"pad": value if np.isfinite(value) else str(value)} for n, value in fills.items()}
+    padded = source.with_arrays(pad).with_slices(stored)
+    if masks_labels:
+        padded = padded.with_metadata({name: {"is_padded": True} for name in masked})
+    if may_be_mark(fill, fill):  # as the user's own choice, it is no undeclared sentinel
+        data = {n: ArrayPlan(kind="number") for n, f in fields.items() if f.role == "feature"}
+        padded = replace(padded, plan=(padded.plan or OPEN).with_words(ReadingPlan(arrays=data)))
     return replace(padded, sizes={n: s for n, s in source.sizes.items() if n not in fields})
 
 

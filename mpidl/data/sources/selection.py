@@ -135,7 +135,9 @@ def _has_label(source: Source, start: int, stop: int) -> NDArray[np.bool_]:
     mask = np.zeros(stop - start, np.bool_)
     for name, field in source.labels.items():
         values = source.read_field(name, start, stop).reshape(stop - start, -1)
-        mask |= ~(find_missing(values, field.fill) | _is_no_class(values)).all(axis=1)
+        is_absent = find_missing(values, field.fill) | _is_no_class(values)
+        needs_all = bool(field.columns) and values.dtype.kind != "f"  # classes cannot have gaps
+        mask |= ~(is_absent.any(axis=1) if needs_all else is_absent.all(axis=1))
     return mask
 
 

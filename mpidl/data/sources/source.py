@@ -7,7 +7,7 @@ import tokenize
 import zipfile
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -82,6 +82,9 @@ class Roles:
         only_labels: Whether the features come from other files.
         label_files: The tables whose rows hold the labels of the input tables.
         skips_unmatched: Leave out the inputs and the labels whose keys have no partner.
+        is_side: Whether these are only the inputs or only the labels, so that the options may name
+            arrays and columns of other files.
+        trims: Whether the caller omits samples that `rows` includes.
         keeps_empty_rows: Whether a row of empty cells in a text table is a row.
         split_by: The column that decides the split, on which the caller adds its own note.
     """
@@ -107,6 +110,8 @@ class Roles:
     label_files: tuple[Path, ...] = ()
     skips_unmatched: bool = False
     keeps_empty_rows: bool = False
+    is_side: bool = False
+    trims: bool = False
 
     @property
     def label(self) -> str | None:
@@ -124,6 +129,22 @@ class Roles:
 
 
 NO_ROLES = Roles()
+
+
+class UnknownName(str):
+    """A note that is a name in the options, which no array of an input has.
+
+    It is an error unless another input of the command has the name; see `drop_known_names`.
+    """
+
+
+def drop_known_names(notes: Iterable[str], parts: Collection[Source]) -> tuple[str, ...]:
+    """Return the notes of joined sources, with each `UnknownName` only if all parts have it."""
+    return tuple(
+        note
+        for note in notes
+        if not isinstance(note, UnknownName) or all(note in part.notes for part in parts)
+    )
 
 
 @dataclass(frozen=True)

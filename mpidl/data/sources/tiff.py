@@ -43,6 +43,7 @@ class Raster(NamedTuple):
         is_rgb: Whether the first three bands are red, green and blue.
         alpha: The TIFF code of the fourth band: 1 or 2 if it is an alpha channel, else 0.
         notes: What was skipped or is ambiguous.
+        nodata: The integer that marks missing pixels. Floats have NaN instead.
     """
 
     pixels: NDArray[Any]
@@ -50,6 +51,7 @@ class Raster(NamedTuple):
     is_rgb: bool
     alpha: int
     notes: tuple[str, ...]
+    nodata: float | None = None
 
     @property
     def pages(self) -> int:
@@ -91,13 +93,11 @@ def is_plain_tiff(image: Any) -> bool:
     return (kind, bits) in ((_UNSIGNED, 16), *others)
 
 
-def note_nodata(value: str) -> str:
-    """Return a note that a GeoTIFF's nodata value is kept as an ordinary pixel value."""
-    value = value.strip("\0 ")
-    return (
-        f"the nodata value {value} is kept as a number; to impute it, shard with "
-        f"--missing-value={value} --missing mean"
-    )
+def _parse_nodata(tag: object) -> float | None:
+    """Return the number in GDAL's nodata tag, or None if there is none."""
+    with suppress(ValueError):
+        return float(str(tag).strip("\0 ").replace(",", "."))
+    return None
 
 
 def read_tiff(path: Path, file: BinaryIO | None = None) -> Raster:
@@ -188,15 +188,16 @@ def _decode(tiff: Any, path: Path) -> Raster:
     pixels, axes = _planes_last(pixels, "I" + main.axes)
     dtype = np.dtype(np.uint8) if pixels.dtype.kind == "b" else pixels.dtype.newbyteorder("=")
     pixels = _upright(pixels.astype(dtype, copy=False), page.tags.valueof(ORIENTATION, 1))
-    if (nodata := page.tags.valueof(NODATA)) is not None:
-        pixels, note = _apply_nodata(pixels, str(nodata))
-        notes.append(note)
+    nodata = _parse_nodata(page.tags.valueof(NODATA))
+    if nodata is not None and dtype.kind == "f":
+        notes.append(f"pixels with the nodata value {nodata:g} are missing values")
+        pixels, nodata = _apply_nodata(pixels, nodata), None
     if page.photometric == _PALETTE:
         notes.append("pixels are read as palette indices, without their colors")
     # The JPEG codec converts YCbCr to RGB.
     is_rgb = page.photometric == _RGB or (page.photometric, page.compression) == (_YCBCR, _JPEG)
     alpha = next(iter(page.extrasamples), 0)
-    return Raster(pixels, axes, is_rgb, int(alpha) if alpha in _ALPHA else 0, tuple(notes))
+    return Raster(pixels, axes, is_rgb, int(alpha) if alpha in _ALPHA else 0, tuple(notes), nodata)
 
 
 def _check_series(series: Any, count: int, path: Path) -> None:
@@ -228,15 +229,10 @@ def _upright(pixels: NDArray[Any], orientation: int) -> NDArray[Any]:
     return pixels[..., ::-1, :] if orientation in (3, 4, 7, 8) else pixels
 
 
-def _apply_nodata(pixels: NDArray[Any], value: str) -> tuple[NDArray[Any], str]:
-    """Replace GDAL's nodata value by NaN in floating-point pixels, and return a note."""
-    with suppress(ValueError):
-        number = float(value.strip("\0 ").replace(",", "."))
-        if pixels.dtype.kind == "f":
-            missing = Marks((number,)).find(pixels)
-            lowest = float(np.finfo(pixels.dtype).min)
-            if math.isclose(number, lowest, rel_tol=1e-5):  # often written with six digits
-                missing |= pixels == lowest
-            note = f"pixels with the nodata value {number:g} are missing values"
-            return np.where(missing, pixels.dtype.type(np.nan), pixels), note
-    return pixels, note_nodata(value)
+def _apply_nodata(pixels: NDArray[Any], nodata: float) -> NDArray[Any]:
+    """Replace GDAL's nodata value by NaN in floating-point pixels."""
+    missing = Marks((nodata,)).find(pixels)
+    lowest = float(np.finfo(pixels.dtype).min)
+    if math.isclose(nodata, lowest, rel_tol=1e-5):  # often written with six digits
+        missing |= pixels == lowest
+    return np.where(missing, pixels.dtype.type(np.nan), pixels)

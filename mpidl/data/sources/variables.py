@@ -16,7 +16,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
-from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
+from mpidl.data.schema.packing import Marks, Packing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
 from mpidl.data.schema.projection import describe_projection
 from mpidl.data.sources.axes import (
@@ -200,7 +200,6 @@ def choose_variables(
     if not (options.dim or stacked or roles.known):
         notes += _note_sample_dimension(dataset, plans, dim)
     ranges = not roles.training.unplanned
-    notes += () if ranges else _ignored_ranges(dataset, names)
     return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed, ranges, static)
 
 
@@ -214,13 +213,6 @@ def describe_variables(dataset: Any) -> Described:
 
 def _is_string_array(variable: Any) -> bool:
     return variable.dtype.kind in "SUOT" and len(variable.dims) > 1
-
-
-def _ignored_ranges(dataset: Any, names: Sequence[str]) -> tuple[str, ...]:
-    """Return a note for each variable whose valid range is declared but not applied."""
-    marks = {name: packing_of(dataset[name]).marks for name in names}
-    limits = {name: Marks((), mark.low, mark.high) for name, mark in marks.items()}
-    return tuple(note_ignored_marks(name, mark) for name, mark in limits.items() if mark != Marks())
 
 
 def _trained_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], roles: Roles) -> str | None:

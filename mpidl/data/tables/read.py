@@ -41,7 +41,7 @@ from mpidl.data.tables.columns.dates import (
     swap,
 )
 from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
-from mpidl.data.tables.columns.kinds import is_doubtful_date
+from mpidl.data.tables.columns.kinds import is_doubtful_date, is_id
 from mpidl.data.tables.columns.layout import Planner, TableLayout, group_notes, not_a_time
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.columns.summaries import SUBTOTAL, find_subtotal
@@ -102,6 +102,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
             raise error.replace(remedy=error.remedy + sheets) from None
         arrays, stored = list[str](), isinstance(file, StoredTable)
         if isinstance(file, StoredTable):
+            choice = choice if roles.known else _with_categoricals(choice, file)
             numbers = [name for name in file.names if choice.of(name).kind == "number"]
             share = (0, 1) if context is None else (context.rank, context.size)
             file = file.plain({*numbers, *choice.labels, *choice.features}, share)
@@ -128,6 +129,23 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         layout.columns[layout.key] = structs.replace(layout.columns[layout.key], form=form)
     sizes = {name: column.sizes for name, column in ragged.items()}
     return replace(_source(table, layout, whole.rows, columns), keys=keys, sizes=sizes)
+
+
+def _with_categoricals(choice: ColumnRoles, file: StoredTable) -> ColumnRoles:
+    """Read the features as categories that the file declares as categories of numbers."""
+    described = (file.schema.pandas_metadata or {}).get("columns", ())
+    declared = {c.get("field_name") for c in described if c.get("pandas_type") == "categorical"}
+    specified = dict(choice.specified)
+    for name, field in zip(file.names, file.schema, strict=True):
+        is_coded = arrow.types.is_dictionary(field.type)
+        has_numbers = is_number_type(field.type.value_type if is_coded else field.type)
+        plan = choice.of(name)
+        is_open = not (plan.kind or plan.role == "other" or is_id(name, plan))
+        is_feature = name in (choice.features or file.names)
+        is_feature = is_feature and name not in (*choice.labels, *choice.series)
+        if (is_coded or field.name in declared) and has_numbers and is_open and is_feature:
+            specified[name] = structs.replace(plan, kind="word")
+    return choice._replace(specified=specified)
 
 
 def _without_counters(

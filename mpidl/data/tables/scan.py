@@ -21,7 +21,7 @@ from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.sources.source import gather_ranks
 from mpidl.data.tables.arrays import commas_to_points, matches, one
 from mpidl.data.tables.columns.dates import is_text
-from mpidl.data.tables.columns.encoding import Encoder
+from mpidl.data.tables.columns.encoding import Encoder, spell
 from mpidl.data.tables.columns.kinds import DecimalMarks, find_marks, is_clock, is_id
 from mpidl.data.tables.columns.profile import (
     COMMA,
@@ -164,7 +164,7 @@ def scan_columns(
     strings = 0
     for batches, (start, batch) in enumerate(file.pieces(names), 1):
         scan.rows += batch.num_rows
-        columns = [_spell_booleans(cells) for cells in batch.columns]
+        columns = list(map(_spell_categories, batch.columns, wanted))
         profiles, place = list(scan.profiles.values()), cache(shifted(file.place, start))
         texts = [index for index, cells in enumerate(columns) if is_text(cells.type)]
         distinct = describe_cells([columns[n] for n in texts], [profiles[n] for n in texts])
@@ -188,7 +188,14 @@ def scan_columns(
     return scan, kept
 
 
-def _spell_booleans(cells: Any) -> Any:
+def _spell_categories(cells: Any, column: WantedColumn) -> Any:
+    """Convert booleans to strings, and numbers if they are the categories of a feature."""
+    plan = column.specified
+    # A stored plan of categories without words has read such a column as numbers.
+    has_words = plan.kind in ("word", "class") and bool(plan.words or not plan.why)
+    is_number = arrow.types.is_integer(cells.type) or arrow.types.is_floating(cells.type)
+    if has_words and is_number and not column.is_label:
+        return spell(cells)
     is_boolean = arrow.types.is_boolean(cells.type)
     return compute.if_else(cells, one("True"), one("False")) if is_boolean else cells
 

@@ -7,7 +7,6 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import copy
-from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -26,7 +25,6 @@ from mpidl.data.tables.arrays import to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
 from mpidl.data.tables.source import Piece, TableFile
 from mpidl.errors import DataError
-from mpidl.log import logger
 
 ROWS = 1 << 16  # rows that are read at a time
 # The frequency of pandas periods -> the NumPy unit in which they count from 1970
@@ -282,17 +280,27 @@ class FrameTable(HeldTable):
 
 
 def frame_to_table(frame: Any) -> arrow.Table:
-    """Convert the columns of a DataFrame; raise a `DataError` if two have the same name."""
+    """Convert the columns of a DataFrame. A complex column becomes NAME.real and NAME.imag.
+
+    Raises:
+        DataError: Two columns have the same name.
+    """
     names = unique_names([str(name) for name in frame.columns], "x")
-    return arrow.table([_to_arrow(frame[name]) for name in frame.columns], list(names))
+    columns = []
+    for name, key in zip(names, frame.columns, strict=True):
+        if getattr(getattr(frame[key], "dtype", None), "kind", "") == "c":
+            values = np.asarray(frame[key])
+            columns += [(f"{name}.real", values.real), (f"{name}.imag", values.imag)]
+        else:
+            columns.append((name, frame[key]))
+    names = unique_names([name for name, _ in columns], "x")
+    return arrow.table([_to_arrow(column) for _, column in columns], list(names))
 
 
 def _to_arrow(column: Any) -> Any:
     """Convert a column to Arrow, falling back to strings for mixed object types."""
     if hasattr(column, "to_arrow"):  # a polars Series
         return column.to_arrow()
-    if getattr(getattr(column, "dtype", None), "kind", "") == "c":
-        _warn_of_complex(str(getattr(column, "name", "")))
     if getattr(getattr(column, "dtype", None), "kind", "") == "O":
         cells = list(column)
         if any(map(_is_swapped, cells)):  # Arrow would take their bytes as they are
@@ -318,14 +326,6 @@ def decode_pandas_categories(table: arrow.Table) -> arrow.Table:
             chunks = [_to_plain(chunk, field) for chunk in table.column(place).chunks]
             table = table.set_column(place, field.name, arrow.chunked_array(chunks))
     return table
-
-
-@lru_cache(16)  # each file of a table has the column
-def _warn_of_complex(name: str) -> None:
-    logger.shared_warning(
-        f"column {name!r} has complex numbers, which a table reads as strings\n  what to do: "
-        "replace it with two columns, np.real(column) and np.imag(column)"
-    )
 
 
 def is_missing(value: Any) -> bool:

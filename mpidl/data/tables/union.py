@@ -35,7 +35,6 @@ from mpidl.data.tables.scan import WantedColumn, read_whole, scan_columns, shift
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.stored import HeldTable, StoredTable, is_array
 from mpidl.errors import DataError
-from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
 
 _AS_TEXT = ("word", "class", "id", "text")
@@ -78,7 +77,7 @@ class UnitedTable(HeldTable):
             self.paths = self.paths[:1]
             notes.append(f"the files hold different columns of the same rows, as {key!r} shows")
         self.names = tuple(dict.fromkeys([name for table in tables for name in table] + [*empty]))
-        notes += _check_whole_samples(dict(zip(self.paths, tables, strict=True)), roles)
+        _check_whole_samples(dict(zip(self.paths, tables, strict=True)), roles)
         for name in self.names:
             lacking = [p for p, table in zip(self.paths, tables, strict=True) if name not in table]
             if lacking and _is_read(name, roles):
@@ -119,8 +118,8 @@ class UnitedTable(HeldTable):
         return place if is_merged else f"{place} of {self.paths[file].name}"
 
 
-def _check_whole_samples(tables: Mapping[Path, Collection[str]], roles: Roles) -> list[str]:
-    """Reject files whose rows would lack all features or all labels, or warn if gaps are allowed.
+def _check_whole_samples(tables: Mapping[Path, Collection[str]], roles: Roles) -> None:
+    """Reject files whose rows would lack all features, or all labels without --skip-unlabeled.
 
     Args:
         tables: The column names of each file.
@@ -152,9 +151,9 @@ def _check_whole_samples(tables: Mapping[Path, Collection[str]], roles: Roles) -
             others = [path for path in tables if labels[path]]
             remedy = f"{_advise_pairing(unlabeled, others)}; otherwise {remedy}"
     else:
-        return []
-    if roles.missing:
-        return [] if roles.unlabeled and not apart else [WarningText(f"{path} {what}; {remedy}")]
+        return
+    if roles.missing and roles.unlabeled and not apart:
+        return
     column = min(features[main] if apart else labels[labeled])
     raise DataError(what, file=path, column=column, remedy=remedy)
 

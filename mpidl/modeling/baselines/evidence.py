@@ -195,6 +195,7 @@ class PairedTest:
         if isinstance(self.task, Multilabel):
             metric = next(each for each in self.task.metrics if isinstance(each, MultilabelF1))
             predicted = to_host(outputs).reshape(count, -1) > metric.threshold
+            predicted &= ~np.isnan(scored.targets.reshape(count, -1))
             true = scored.targets.reshape(count, -1) > 0.5
             if self._by_class:
                 return np.asarray(np.c_[predicted & true, 1.0 * predicted + true])

@@ -257,5 +257,5 @@ def linear_targets(task: Task, targets: NDArray[Any]) -> NDArray[np.float64]:
     if isinstance(task, ClassTask):
         return np.where(rows == np.arange(task.classes), 1.0, -1.0)
     if isinstance(task, Multilabel):
-        return np.where(rows > 0.5, 1.0, -1.0)
+        return np.where(np.isnan(rows), 0.0, np.where(rows > 0.5, 1.0, -1.0))  # 0: missing
     return rows.astype(np.float64)

@@ -47,7 +47,7 @@ def fit_logistic(
     """Fit L2-regularized logistic regression, by preconditioned steps with Nesterov momentum.
 
     Args:
-        signs: (n, outputs), +1 for each class or label of a sample, otherwise -1.
+        signs: (n, outputs), +1 for each class or label of a sample, 0 if it is missing, else -1.
         is_quick: Bound the time of a large fit, with fewer iterations in float32.
     """
     center = x.mean(axis=0)
@@ -60,12 +60,13 @@ def fit_logistic(
     if is_quick and affordable < ITERATIONS:
         iterations = max(affordable, FEWEST_ITERATIONS)
         design, penalties, step = (each.astype(np.float32) for each in (design, penalties, step))
-    is_true = signs > 0
+    is_true, is_present = signs > 0, signs != 0
     weights = previous = np.zeros((design.shape[1], signs.shape[1]), design.dtype)
     for iteration in range(iterations):
         ahead = weights + iteration / (iteration + 3) * (weights - previous)
         logits = design @ ahead
         errors = np.exp(logits - _log_normalizer(logits, is_multilabel)) - is_true
+        errors *= is_present
         previous = weights
         weights = ahead - step * (design.T @ errors + penalties * ahead)
     return LinearModel(center, basis @ weights[:-1], weights[-1])
@@ -112,7 +113,10 @@ def can_afford_logistic(x: Matrix, signs: Matrix) -> bool:
 
 
 def _sum_cross_entropy(logits: Matrix, signs: Matrix, is_multilabel: bool) -> float:
-    return float(_log_normalizer(logits, is_multilabel).sum() - logits[signs > 0].sum())
+    normalizers = _log_normalizer(logits, is_multilabel)
+    if is_multilabel:
+        normalizers *= signs != 0
+    return float(normalizers.sum() - logits[signs > 0].sum())
 
 
 def _tune_logistic(

@@ -191,7 +191,6 @@ class BCEWithLogitsLoss(WeightedLoss):
 
     options: Options
     kind = "bce"
-    leaves_out = False  # masking needs a loss of 0 when outputs equal targets
 
     def __init__(self, ops: Ops, **options: Any) -> None:
         super().__init__(ops, **options)
@@ -209,6 +208,14 @@ class BCEWithLogitsLoss(WeightedLoss):
                 remedy="give one weight per label",
             )
 
+    def _compare(self, rows: Array, targets: Array, scale: float) -> tuple[Array, Array]:
+        if self.present is not None:  # a certain and correct "no" has no loss and no gradient
+            xp = self.ops.xp
+            missing = xp.isnan(targets)
+            rows = xp.where(missing, rows.dtype.type(-1e4), rows)
+            targets = xp.where(missing, targets.dtype.type(0), targets)
+        return super()._compare(rows, targets, scale)
+
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
         if not self.options.pos_weight:
             return super().compute(outputs, targets, scale)
@@ -218,6 +225,8 @@ class BCEWithLogitsLoss(WeightedLoss):
         y: Any = targets.reshape(outputs.shape)
         positive: Any = self._positive.astype(y.dtype)
         factors: Any = 1 + (positive - 1) * y
+        if self.present is not None:
+            factors = self.ops.xp.where(self.ops.xp.isnan(y), y.dtype.type(1), factors)
         elements = max(outputs.size // max(len(outputs), 1), 1)
         each = (outputs.size, 1)
         losses, gradient = self._compare(

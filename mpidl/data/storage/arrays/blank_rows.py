@@ -15,6 +15,7 @@ import numpy as np
 
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.hdf5 import fill_value_of, filters, h5py, kind_of
+from mpidl.errors import DataError
 
 PROBES = 64  # evenly spaced rows of a preallocated dataset
 SLAB = 1 << 12  # elements of the first read from a sample; later reads double
@@ -79,6 +80,17 @@ class _RowProbe:
                 blank = row
                 stride = min(2 * stride, math.ceil(self.count / PROBES))
         return end
+
+
+def are_blank(dataset: h5py.Dataset, path: Path | str, axis: int | None, rows: list[int]) -> bool:
+    """Return whether these rows have no number but the fill value. Unreadable rows may have one."""
+    if kind_of(dataset.id) != "numbers" or not dataset.size:
+        return True
+    probe = _RowProbe(dataset, path, axis)
+    try:
+        return all(row < probe.count and probe.is_blank(row) for row in rows)
+    except (OSError, DataError):
+        return False
 
 
 def find_blank_rows(

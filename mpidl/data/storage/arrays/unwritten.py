@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from mpidl.data.storage.arrays.array_header import describe_storage, has_declared_fill
-from mpidl.data.storage.arrays.blank_rows import find_blank_rows
+from mpidl.data.storage.arrays.blank_rows import are_blank, find_blank_rows
 from mpidl.data.storage.arrays.chunk_table import locate_chunks
 from mpidl.data.storage.arrays.file_bytes import FileBytes
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from mpidl.messages import list_names
 
 MAX_LISTED = 3
+PROBED_ROWS = 16  # of a range without chunks
 GUESSED = " (judged by their values)"
+LOST = " (empty in all arrays)"
+
+
+class LostSamples(str):
+    """A note that some samples lack their chunks, and have no value in any array."""
+
+
+class LostRows(LostSamples):
+    """A `LostSamples` that covers only the rows which the user has selected."""
 
 
 @dataclass(frozen=True)
@@ -30,23 +41,32 @@ class UnwrittenRows:
         where: The HDF5 dataset and its file, for messages.
         ranges: Ascending (start, stop) rows; None if the HDF5 dataset is one sample, or if its
             chunks cannot be located.
+        lost: The ranges without chunks in which all arrays of the samples have only fill values.
     """
 
     where: str
     ranges: list[tuple[int, int]] | None = None
+    lost: Sequence[tuple[int, int]] = ()
 
     def describe(self, low: int = 0, high: int = 1 << 62) -> str:
         """Name the affected rows among [low, high); return "" if there are none."""
+        is_lost = any(max(start, low) < min(stop, high) for start, stop in self.lost)
+        where = self.where + LOST * is_lost
         if self.ranges is None:
-            return self.where
+            return where
         spans = [range(max(start, low), min(stop, high)) for start, stop in self.ranges]
         spans = list(filter(None, spans))
         listed = ", ".join(f"{span.start}:{span.stop}" for span in spans[:MAX_LISTED])
         more = ", ..." if len(spans) > MAX_LISTED else ""
-        return f"{sum(map(len, spans)):,} rows ({listed}{more}) of {self.where}" if spans else ""
+        return f"{sum(map(len, spans)):,} rows ({listed}{more}) of {where}" if spans else ""
 
 
-def find_unwritten(dataset: Any, path: Path | str, axis: int | None = 0) -> UnwrittenRows:
+def find_unwritten(
+    dataset: h5py.Dataset,
+    path: Path | str,
+    axis: int | None = 0,
+    others: Sequence[tuple[h5py.Dataset, int | None]] = (),
+) -> UnwrittenRows:
     """Return the samples of an h5py dataset that have no storage, or were only preallocated.
 
     A sample that lacks only some chunks counts too, unless the dataset declares a fill value: its
@@ -54,7 +74,22 @@ def find_unwritten(dataset: Any, path: Path | str, axis: int | None = 0) -> Unwr
 
     Args:
         axis: The axis of the samples; None if the dataset is one sample.
+        others: The datasets of all fields of these samples, each with its axis.
     """
+    rows = _find_rows(dataset, path, axis)
+    if rows.where.endswith(GUESSED):
+        return rows
+    # An array without a sample axis, such as a map of the terrain, does not make a sample.
+    arrays = [(dataset, axis), *(pair for pair in others if (pair[1] is None) == (axis is None))]
+    lost = []
+    for start, stop in [(0, 1)] if rows.ranges is None else rows.ranges:
+        probed = np.unique(np.linspace(start, stop - 1, PROBED_ROWS).astype(int)).tolist()
+        if all(are_blank(array, path, along, probed) for array, along in arrays):
+            lost.append((start, stop))
+    return replace(rows, lost=lost)
+
+
+def _find_rows(dataset: Any, path: Path | str, axis: int | None) -> UnwrittenRows:
     where = f"{dataset.name.lstrip('/')!r} in {path}"
     written = dataset.id.get_num_chunks() if dataset.chunks else dataset.id.get_storage_size()
     if dataset.size and not written:
@@ -97,6 +132,9 @@ def note_unwritten(descriptions: Iterable[str]) -> list[str]:
     """Return one note for all results of `UnwrittenRows.describe`, or none if all are empty."""
     places = list(dict.fromkeys(filter(None, descriptions)))
     more = f"; and {len(places) - MAX_LISTED:,} more" if len(places) > MAX_LISTED else ""
+    if lost := [place.removesuffix(LOST) for place in places if place.endswith(LOST)]:
+        text = "some samples were never written, and read as the fill value (0 by default): "
+        return [LostSamples(text + list_names(lost, MAX_LISTED))]
     finding, remedy = "were never written", "Complete"
     if all(place.endswith(GUESSED) for place in places):  # a program may have written these values
         finding, remedy = "may be unwritten", "If so, complete"

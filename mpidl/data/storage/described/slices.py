@@ -15,6 +15,7 @@ from unicodedata import normalize
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.categories import ANY_CASE, match_spelling
 from mpidl.data.schema.description import FieldSlice, SampleBlocks, SampleTable
 from mpidl.data.schema.field import WHOLE, Field, Part
 from mpidl.data.schema.manifest import Manifest
@@ -269,7 +270,8 @@ def _look_up(values: NDArray[Any], names: tuple[str, ...]) -> Indices:
     classes = {name: number for number, name in enumerate(names)}
     distinct, inverse = np.unique(values, return_inverse=True)
     strings = (str(value) if isinstance(value, int) else value for value in distinct.tolist())
-    numbers = np.array([classes.get(to_class_name(string), -1) for string in strings])
+    match = match_spelling(names, ANY_CASE)  # indexing has decided which spellings are classes
+    numbers = np.array([classes.get(match(to_class_name(string)), -1) for string in strings])
     return numbers[inverse].reshape(values.shape)
 
 

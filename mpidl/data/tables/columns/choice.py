@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
+from mpidl.data.schema.categories import CASE
 from mpidl.data.schema.plan import OPEN, ColumnPlan, Kind
 from mpidl.data.sources.questions import ONE_LABEL
 from mpidl.data.sources.source import LABEL_NAMES, Roles
@@ -64,7 +65,7 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
     """
     plan = roles.plan
     learned = _learned(names, roles, where)
-    if not learned:
+    if not (learned or roles.is_side):
         _check_names(names, roles, where)
     labels = tuple(find_column(names, name, "--label", where) for name in roles.labels)
     features = tuple(find_column(names, name, "--feature", where) for name in roles.features)
@@ -90,9 +91,9 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
     features = features or _unnamed_features(names, labels, roles)
     specified |= _trained_kinds(specified, labels, features, roles)
     for name in filter(learned.get, learned):
-        specified[name] = structs.replace(
-            specified.get(name, _UNKNOWN), kind="word", words=learned[name]
-        )
+        known = specified.get(name, _UNKNOWN)
+        form = known.form or roles.known[f"{name}={learned[name][0]}"].get(f"{CASE} of {name}")
+        specified[name] = structs.replace(known, kind="word", words=learned[name], form=form)
     optional = bool(roles.known) and not roles.labels
     series = () if plan.series is None else (*plan.series.by, *plan.series.order)
     return ColumnRoles(labels, dict.fromkeys(features).keys(), learned, specified, optional, series)

@@ -196,6 +196,7 @@ class Fields(NamedTuple):
         real: Dtype of continuous labels; None for class labels.
         number: An integer id column, which becomes the field "id".
         kept: The dtype of each numeric column that is a field, but no input.
+        is_binary: Whether the labels are classes 0 and 1, with NaN in place of `GAP`.
     """
 
     slots: tuple[FeatureColumn, ...]
@@ -204,6 +205,7 @@ class Fields(NamedTuple):
     real: np.dtype[Any] | None = None
     number: str | None = None
     kept: Mapping[str, str] = {}
+    is_binary: bool = False
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -226,6 +228,7 @@ class Fields(NamedTuple):
             self.real,
             self.number if name == "id" else None,
             {column: dtype for column, dtype in self.kept.items() if column == name},
+            self.is_binary,
         )
 
     def read(self, columns: Mapping[str, NDArray[Any]]) -> Arrays:
@@ -264,6 +267,8 @@ class Fields(NamedTuple):
         """Return the labels: (n,) for one column, (n, columns) for several."""
         columns = [encoded[name] for name in self.labels]
         labels = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
+        if self.is_binary:
+            labels = np.where(labels == GAP, np.nan, labels)
         real: Any = np.int64 if labels.dtype.kind in "biu" else np.float32  # for columns of lists
         with np.errstate(over="ignore"):
             return labels.astype(self.real or real, copy=False)

@@ -20,6 +20,7 @@ from mpidl.data.schema.categories import (
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan, Kind
 from mpidl.data.schema.plan_options import SCALED, SERIAL, write_option
+from mpidl.data.sources.labels import advise_on_twins, refuse_gap_as_class
 from mpidl.data.sources.questions import join_messages, suggest_option
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.dates import STAMPS, fits, form_of
@@ -156,7 +157,8 @@ def decide(column: Column) -> ColumnPlan:
         return _label(column)
     if specified is None and not column.named and is_row_index(column.name):
         return column.plan("drop", "it is a row index")
-    if specified is None and not column.named and _ID.fullmatch(column.name):
+    is_measured = profile.plain == profile.cells and not profile.whole
+    if specified is None and not (column.named or is_measured) and _ID.fullmatch(column.name):
         return column.plan("id", "its name denotes an id")
     if specified in ("word", "class"):
         return _words(column)
@@ -424,7 +426,13 @@ def _refuse_marks(column: Column) -> None:
     """Reject an obvious sentinel value such as -999, unless the user specifies what it means."""
     profile = column.profile
     mark, sure = profile.sentinel or (0.0, False)
-    if sure and column.specified.kind != "number" and not column.specified.missing:
+    are_codes = 0 < mark < 1e20 and profile.whole and _CLASSES.search(column.name)
+    if (
+        sure
+        and not are_codes
+        and column.specified.kind != "number"
+        and not column.specified.missing
+    ):
         raise column.error(
             f"the column {column.name!r} has {mark:g}, far from all its other numbers: "
             "this outlier may be a code for missing data",
@@ -514,10 +522,7 @@ def _plan_categories(column: Column, kind: Kind, why: str, words: Collection[str
         raise column.error(
             f"the column {column.name!r} has {twins[0]!r} and {twins[1]!r}, which may be one "
             "category or two",
-            _add(
-                column.suggest("exactcase") + " if letter case tells them apart",
-                f"{column.say('anycase')} if it does not",
-            ),
+            advise_on_twins(column.name),
         )
     return column.plan(kind, why, words=tuple(sorted(words)), form=form)
 
@@ -600,12 +605,15 @@ def _label(column: Column) -> ColumnPlan:
 
 
 def _classes(column: Column) -> ColumnPlan:
-    """Return the plan of a label column of class names. Strings like "NA" count as classes."""
+    """Return the plan of a label column of class names. With a given type, "NA" is one."""
     profile = column.profile
     words = merge_spellings(profile.strings, _case_rule(column))
     if known := column.specified.words:
         words = set(map(match_spelling(known, _case_rule(column)), profile.strings))
-    words |= {text for text in profile.gaps if text}
+    spelled = set(filter(None, profile.gaps))
+    if not _are_signs(profile):
+        refuse_gap_as_class(spelled, column.name, column.specified.kind, column.where)
+    words |= spelled
     if len(words) > MAX_CLASSES:
         raise column.error(
             f"the label column {column.name!r} has more than {MAX_CLASSES:,} different words",

@@ -100,7 +100,11 @@ class Planner(NamedTuple):
         """
         errors: list[DataError] = []
         labels = self._decide_all(self.choice.labels, arrays, errors)
-        for name in (name for name in labels if name not in arrays):
+        gappy = self._find_binary_gaps(labels)
+        if gappy and not self.roles.missing:
+            remedy = MessageText("add ", IMPUTE, ", so that the loss ignores gaps, or fill them")
+            errors.append(self._gap_error(gappy, "label", remedy))
+        for name in (name for name in labels if name not in arrays and not gappy):
             with collect_error(errors):
                 self._check_label(name, labels[name])
         with collect_error(errors):
@@ -136,6 +140,17 @@ class Planner(NamedTuple):
                     remedy="rename it",
                 )
         return self._layout(plans, tuple(labels), features, tuple(arrays))
+
+    def _find_binary_gaps(self, labels: Mapping[str, ColumnPlan]) -> str:
+        """Return a column with a gap, if the labels are several columns of 0 and 1; else ""."""
+        are_binary = len(labels) > 1 and all(
+            name in self.profiles
+            and plan.kind == "class"
+            and not plan.words
+            and {*self.profiles[name].values} <= {0, 1}
+            for name, plan in labels.items()
+        )
+        return next((name for name in labels if are_binary and self.profiles[name].missing), "")
 
     def _find_line_of_names(self, errors: Sequence[DataError]) -> DataError | None:
         """Return one error if the failed columns have different strings in the same line."""
@@ -283,6 +298,9 @@ class Planner(NamedTuple):
         number = next((name for name in ids[:1] if _has_integer_ids(self.profiles[name])), None)
         real = [name for name in labels if name not in arrays and columns[name].kind == "number"]
         dtype = np.float64 if all(self.profiles[name].whole for name in real) else np.float32
+        binary = bool(self._find_binary_gaps({name: columns[name] for name in labels}))
+        if binary:
+            real, dtype = list(labels), np.float32
         lists = tuple(name for name in features if name in arrays)
         used: dict[str, Role] = dict.fromkeys(features, "feature")
         used |= dict.fromkeys(labels, "label")
@@ -292,7 +310,9 @@ class Planner(NamedTuple):
             if name not in used and self._should_keep(name, columns[name])
             if not self._why_not_kept(name, columns[name])
         }
-        fields = Fields(slots, lists, labels, np.dtype(dtype) if real else None, number, kept)
+        fields = Fields(
+            slots, lists, labels, np.dtype(dtype) if real else None, number, kept, binary
+        )
         planned = {
             name: structs.replace(plan, role=used.get(name, "other"), kept=name in kept or None)
             for name, plan in columns.items()
@@ -337,15 +357,7 @@ class Planner(NamedTuple):
             word = _feature_word(profile)
             more = f"; to train on it, add --read NAME={word}" if word else ""
             more += " and --missing mean" if more and profile.missing else ""
-            note = f"ignored, as {plan.why}{more}"
-            if plan.kind == "id" and profile.plain == profile.cells and not profile.whole:
-                return WarningText(f"has fractions like a measurement, but is {note}")
-            return note
-        if plan.kind == "word" and plan.role == "feature" and not plan.words:
-            return WarningText(
-                "read as numbers, not as categories, because the file stores numbers. For one-hot "
-                "encoding, store strings, as with astype(str) in pandas"
-            )
+            return f"ignored, as {plan.why}{more}"
         if plan.kind == "word" and plan.role == "feature":
             doubts = _doubtful_words(plan.words, "categories")
             more = f"; {doubts[0]}" if doubts else ""

@@ -253,7 +253,8 @@ class Profile(msgspec.Struct):
     @property
     def sentinel(self) -> tuple[float, bool] | None:
         """Return the result of `find_mark` for all numbers of the column."""
-        return find_mark(self.marks, min(self.low, self.bounds[0]), max(self.high, self.bounds[1]))
+        low, high = min(self.low, self.bounds[0]), max(self.high, self.bounds[1])
+        return find_mark(self.marks, low, high, whole=self.whole and not self.written)
 
     @property
     def unique(self) -> bool:
