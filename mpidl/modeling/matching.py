@@ -38,7 +38,7 @@ from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms
 
 Levels = Mapping[str, Statistics]
 AS_STORED = "data.named_axes = false keeps the axes as they are stored"
-AS_SPACE = "z and level mean channels, so name a third spatial axis 'other' in --axes"
+AS_SPACE = "level means channels, so name a third spatial axis z in --axes"
 
 
 def measure_run_levels(config: Config, reader: Reader | Mixture, context: Context) -> Levels:

@@ -103,7 +103,7 @@ class TaskConfig(Choice, frozen=True):
         """
         if self.name != AUTO:
             return self.name, self.options
-        if loss in (AUTO, "bce") and _are_binary_with_gaps(labels, plan):
+        if loss in (AUTO, "bce") and _are_binary_columns(labels, plan):
             return "multilabel", self._options_for("multilabel")
         name = _decide(loss, features, labels)
         return name, self._options_for(name)
@@ -116,13 +116,13 @@ class TaskConfig(Choice, frozen=True):
         return task
 
 
-def _are_binary_with_gaps(labels: Mapping[str, Field], plan: ReadingPlan | None) -> bool:
-    """Return whether the label is a table's columns of 0 and 1, which gaps have made floats."""
+def _are_binary_columns(labels: Mapping[str, Field], plan: ReadingPlan | None) -> bool:
+    """Return whether the label is a table's columns of 0 and 1. With gaps they are floats."""
     if plan is None or len(labels) != 1:
         return False
     (label,) = labels.values()
     kinds = {plan.column(name).kind for name in label.columns}
-    return kinds == {"class"} and len(label.shape) == 1 and np.dtype(label.dtype).kind == "f"
+    return kinds == {"class"} and len(label.shape) == 1 and (label.classes or 2) <= 2
 
 
 def _decide(loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]) -> str:

@@ -176,8 +176,8 @@ def check_one_class(field: Field, name: str, where: str) -> None:
             column=name,
             remedy="shard one class for each sample, or choose another task.name: segmentation "
             "(a class for each pixel), multilabel (several labels of 0 or 1) or regression. "
-            "A mask must have the input's spatial axes: in --axes, z and level mean channels, so "
-            "name a third spatial axis 'other'",
+            "A mask must have the input's spatial axes: in --axes, level means channels, so "
+            "name a third spatial axis z",
         )
 
 

@@ -104,7 +104,27 @@ def open_slices(
             if along and field.stored.sample_axis is None and along in field.metadata["grid"].names:
                 fields[name] = survey.survey(name, field.given, along)
         with together(context, f"opening {name_files(paths)}"):
+            if per is None and table is None and not along:
+                _refuse_label_of_file(fields, roles, name_files(paths))
             return _SlicedFiles(replace(survey, context=None), fields).source(names)
+
+
+def _refuse_label_of_file(fields: Mapping[str, SurveyedField], roles: Roles, where: str) -> None:
+    """Reject a label that is one number for a whole file, unless the options say what rows are."""
+    plan = roles.plan
+    is_decided = (
+        roles.known or plan.series or plan.axes or any(a.axes for a in plan.arrays.values())
+    )
+    rows = [name for name, field in fields.items() if field.stored.sample_axis is not None]
+    for name, field in fields.items() if rows and not is_decided else ():
+        if field.given in roles.labels and not (field.shapes.size or field.matches[0].group):
+            raise DataError(
+                f"the label {name!r} is one value for each file, so a sample may be a file or a "
+                f"row of {rows[0]!r}",
+                file=where,
+                option="--sample-per",
+                remedy="add --sample-per file, or --sample-per row",
+            )
 
 
 class _SlicedFiles:

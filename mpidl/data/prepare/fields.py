@@ -29,6 +29,7 @@ from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
 from mpidl.data.sources.questions import IMPUTE, or_opener, suggest_option
+from mpidl.data.sources.series_windows import past_name
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.log import logger
@@ -341,7 +342,8 @@ def note_values(
             logger.info(f"{subject} is constant within {' and '.join(constant)}")
         _note_coarse(shown, field, statistics)
         if not of_table:
-            _check_marks(name, field, _find_extent(moments), tallies, plan)
+            if name not in map(past_name, fields):  # the label has the same values
+                _check_marks(name, field, _find_extent(moments), tallies, plan)
             _note_float_classes(name, field, _find_extent(moments))
 
 

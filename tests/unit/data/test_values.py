@@ -254,3 +254,13 @@ def test_the_nodata_value_of_integer_pixels_is_missing(shell, size):
     assert list_fields()["image"].statistics.mean == 50
     shell(f"{command} --read image=number")
     assert list_fields()["image"].statistics.mean > 50
+
+
+def test_a_label_for_each_file_needs_a_decision(shell):
+    for n in range(2):
+        write_arrays(f"{n}.h5", x=draw(5, 3), y=n / 3)
+    command = "shard 0.h5 1.h5 --feature x --label y --out data --overwrite"
+    options = re.findall(r"--sample-per \w+", shell(command, fails=True))
+    for option, count in zip(options, (2, 10), strict=True):
+        shell(f"{command} {option}")
+        assert len(read_all("data")["y"]) == count
