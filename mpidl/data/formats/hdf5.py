@@ -134,7 +134,7 @@ class Hdf5Importer(Importer):
                 remedy = "omit --part, and name only the files of that part"
                 raise DataError(what, option="--part", remedy=remedy)
         if is_sliced or per is None:
-            return open_slices(paths, roles, per, context)
+            return open_slices(paths, roles, per, context, is_decided=bool(options.sample_per))
         return Hdf5Samples(paths, per, roles, context).source(context)
 
     @classmethod

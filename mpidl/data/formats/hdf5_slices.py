@@ -74,9 +74,17 @@ def name_fields(names: Sequence[str]) -> dict[str, str]:
 
 
 def open_slices(
-    paths: Sequence[Path], roles: Roles, per: SamplePer | None, context: Context | None
+    paths: Sequence[Path],
+    roles: Roles,
+    per: SamplePer | None,
+    context: Context | None,
+    *,
+    is_decided: bool = False,
 ) -> Source:
     """Return the samples that the features and labels of `roles` select. Collective.
+
+    Args:
+        is_decided: Whether the user has given --sample-per.
 
     Raises:
         DataError: An array is missing, or the fields do not have the same samples.
@@ -104,7 +112,7 @@ def open_slices(
             if along and field.stored.sample_axis is None and along in field.metadata["grid"].names:
                 fields[name] = survey.survey(name, field.given, along)
         with together(context, f"opening {name_files(paths)}"):
-            if per is None and table is None and not along:
+            if not (per or is_decided or along) and table is None:
                 _refuse_label_of_file(fields, roles, name_files(paths))
             return _SlicedFiles(replace(survey, context=None), fields).source(names)
 

@@ -11,7 +11,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.schema.categories import ANY_CASE, EXACT_CASE
-from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role, SeriesPlan
+from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, Role, SeriesPlan
 from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.labels import (
@@ -33,7 +33,7 @@ from mpidl.data.sources.source import (
     read_values,
 )
 from mpidl.errors import DataError, nearest
-from mpidl.messages import MessageText, Option, list_names
+from mpidl.messages import MessageText, Option
 
 
 def check_roles(roles: Roles, where: str) -> None:
@@ -242,8 +242,11 @@ def check_plan_applies(source: Source, roles: Roles, where: str) -> Source:
         named = (name for name in specified.arrays if roles.is_side and name not in plan.columns)
     unknown = [name for name in named if not find_field(name, source.fields)]
     if specified.series and not plan.columns:
-        unknown += [*specified.series.by, *specified.series.order]
-    if roles.training == UNTRAINED:  # a stored plan may name arrays that these files lack
+        grids = (known["joined"].first for known in source.metadata.values() if "joined" in known)
+        dimensions = {NAME_CLOCK, *(name for grid in grids for name in grid.names)}
+        keys = *specified.series.by, *specified.series.order
+        unknown += [name for name in keys if name not in dimensions]
+    if not roles.is_trained:  # a stored plan may name arrays that these files lack
         source = source.with_notes(UnknownName(n) for n in unknown if not _has_column(source, n))
     if not roles.is_side:
         reject_unknown_names(source, where)
@@ -260,7 +263,7 @@ def check_plan_applies(source: Source, roles: Roles, where: str) -> Source:
                 else f"--read {name}={kind} has no effect on an array"
             )
     given = [specified.axes, *(array.axes for array in specified.arrays.values() if not array.why)]
-    if roles.training == UNTRAINED and any(axes.count("sample") > 1 for axes in given):
+    if not roles.is_trained and any(axes.count("sample") > 1 for axes in given):
         raise DataError(
             "--axes must name one sample axis, but names several",
             file=where,
@@ -280,11 +283,10 @@ def reject_unknown_names(source: Source, where: str) -> None:
     for name in (str(note) for note in source.notes if isinstance(note, UnknownName)):
         names = sorted({*source.fields, *(source.plan or OPEN).columns})
         raise DataError(
-            f"has no array {name!r}, which --read, --axes or --missing-value refers to; its fields "
-            f"are {list_names(names, 20)}",
+            f"has no array {name!r}, which --read, --axes or --missing-value refers to",
             file=where,
             column=name,
-            remedy=nearest(name, names) or "name one of these, or omit that option",
+            remedy=f"{nearest(name, names)}; or omit that option",
         )
 
 
@@ -293,7 +295,7 @@ def note_absent_drops(roles: Roles, has_array: Callable[[str], object]) -> list[
 
     Most importers call this themselves, because their sources lack the dropped arrays.
     """
-    if roles.known or roles.training != UNTRAINED:  # new files may lack what training has dropped
+    if roles.is_trained:  # new files may lack what training has dropped
         return []
     dropped = (name for name, array in roles.plan.arrays.items() if array.kind == "drop")
     return [UnknownName(name) for name in dropped if not has_array(name)]

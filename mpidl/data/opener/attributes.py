@@ -6,13 +6,14 @@ they still apply cannot be known, so one that would change computed values is an
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.packing import ATTRIBUTES, RANGE_ATTRIBUTES, Packing
+from mpidl.data.sources.questions import combine_errors
 from mpidl.errors import DataError
 
 _SCALING = ("scale_factor", "add_offset")
@@ -31,8 +32,8 @@ def doubt_attributes(
     encoding: Mapping[str, Any],
     *,
     is_trained: bool,
-) -> Iterator[str]:
-    """Yield a warning for each attribute that changes stored values, or whose units are unknown.
+) -> list[str]:
+    """Return a warning for each attribute that changes stored values, or whose units are unknown.
 
     Args:
         is_trained: Whether a model or a dataset was made with these attributes in effect.
@@ -41,16 +42,19 @@ def doubt_attributes(
         DataError: An attribute would change values that do not come straight from a file.
     """
     if values.dtype.kind not in "iuf":
-        return
+        return []
     has_file_type = "dtype" in encoding and np.dtype(encoding["dtype"]).name == values.dtype.name
     is_stored = has_file_type and encoding.keys().isdisjoint(_SCALING)
     if is_stored and values.dtype.kind != "f":
-        return
+        return []
+    warnings: list[str] = []
+    errors: list[DataError] = []
 
-    def doubt(text: str, remedy: str) -> str:
-        if not (is_stored or is_trained):
-            raise DataError(f"is ambiguous: {text}", column=name, remedy=remedy)
-        return _warn(text, remedy)
+    def doubt(text: str, remedy: str) -> None:
+        if is_stored or is_trained:
+            warnings.append(_warn(text, remedy))
+        else:
+            errors.append(DataError(text, column=name, remedy=remedy))
 
     for key in (key for key in ATTRIBUTES if key in attributes):
         value = attributes[key]
@@ -59,16 +63,21 @@ def doubt_attributes(
         if key in RANGE_ATTRIBUTES:
             remedy = f"mask the invalid values with where, and then {deletion}"
             if has_packed_range(values, value):
-                yield _warn(f"{subject} is ignored, because it may be in packed units", remedy)
+                text = f"{subject} is ignored, because it may be in packed units"
+                warnings.append(_warn(text, remedy))
             elif _changes(values, key, value):
                 text = f"{subject} makes some values missing, but may predate a computation"
-                yield doubt(text, f"{remedy}; if all are valid, only delete it")
+                doubt(text, f"{remedy}; if all are valid, only delete it")
         # Assignments keep the encoding, so floats with a scale may be unpacked despite it.
         elif (key in _SCALING or not is_stored) and _changes(values, key, value):
-            yield doubt(
+            doubt(
                 f"{subject} is applied to its values, which may be decoded or computed already",
                 f"if they are, {deletion}; otherwise apply it with xarray.decode_cf(dataset)",
             )
+    if errors:
+        error = combine_errors(errors)
+        raise error.replace(what=f"is ambiguous: {error.what}")
+    return warnings
 
 
 def _changes(values: NDArray[Any], key: str, value: object) -> bool:

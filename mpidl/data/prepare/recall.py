@@ -89,7 +89,10 @@ def open_for_step(
         return open_source(paths, **specified)
     if (finished := _open_finished_windows(paths, files, specified)) is not None:
         return finished
-    arrays = {name: ArrayPlan(kind=a.kind, missing=a.missing) for name, a in plan.arrays.items()}
+    arrays = {
+        name: ArrayPlan(kind=a.kind, missing=a.missing, form=a.form)
+        for name, a in plan.arrays.items()
+    }
     given = {
         **specified,
         "plan": structs.replace(plan, arrays=arrays).with_words(specified.get("plan", OPEN)),

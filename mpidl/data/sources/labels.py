@@ -22,7 +22,7 @@ from mpidl.data.schema.categories import (
 )
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import Packing
-from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, Kind, ReadingPlan
+from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, Kind, ReadingPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import MISSING, Roles, Source, locate_sample
@@ -151,7 +151,10 @@ def without_missing(source: Source, specified: ReadingPlan) -> Source:
     changes: dict[str, _Change] = {}
     for name, field in source.fields.items():
         dtype, missing = np.dtype(field.dtype), specified.missing_in(name)
-        whole = dtype.kind in "iu" and field.fill is None and field.role != "label"
+        has_nodata = "nodata" in (field.reference or {})
+        if missing and has_nodata:
+            missing = (*missing, str(field.fill))
+        whole = dtype.kind in "iu" and (field.fill is None or has_nodata) and field.role != "label"
         if missing and (whole or dtype.kind == "f") and not (field.ragged or field.encoded):
             packing = Packing.of(dtype, {}, unwritten=0).lacking(missing)
             changes[name] = lambda array, start, packing=packing: packing.decode(array)  # type: ignore[misc]
@@ -272,7 +275,7 @@ def number_words(source: Source, where: str, roles: Roles) -> Source:
     spellings, numbers, counts = np.unique(words, return_inverse=True, return_counts=True)
     seen = {str(word): int(count) for word, count in zip(spellings, counts, strict=True) if word}
     given = next(iter(roles.labels), label)  # the label of records has the name of its column
-    if roles.training == UNTRAINED and not roles.known:
+    if not roles.is_trained:
         refuse_gap_as_class(seen, given, roles.plan.array(given).kind, where)
     classes, number_of = choose_classes(seen, given, roles, where)
     numbers = np.array([number_of.get(word, -1) for word in spellings.tolist()])[numbers]
@@ -302,7 +305,7 @@ def choose_classes(
         DataError: Only letter case tells two short names apart.
     """
     form = roles.plan.case_rule(name)
-    if roles.known or roles.training != UNTRAINED:
+    if roles.is_trained:
         form = EXACT_CASE
     classes = tuple(sorted(merge_spellings(counts, form)))
     if not form and (twins := find_case_twins(classes)):

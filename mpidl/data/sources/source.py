@@ -118,6 +118,12 @@ class Roles:
         """Return the first label name, or None."""
         return self.labels[0] if self.labels else None
 
+    @property
+    def is_trained(self) -> bool:
+        """Return whether the files are read for a model or an earlier dataset, by its plan."""
+        is_stored = self.plan.files or any(array.why for array in self.plan.arrays.values())
+        return bool(self.known or self.training != UNTRAINED or is_stored)
+
     def left_out(self) -> list[str]:
         """Return the columns that a trained model expects, but that the user has dropped.
 

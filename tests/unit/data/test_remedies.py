@@ -29,7 +29,7 @@ def write_runs(change, names=("x", "y"), prefix="run"):
 def test_a_sentinel_is_declared_in_one_step(shell, name, effect):
     write_runs(lambda arrays: arrays[name][4].put(1, 1e30))
     command = "shard run0.h5 run1.h5 run2.h5 --feature x --label y --overwrite --out data"
-    options = re.search(rf"add (--missing-value .*), so that [a-z ]*{effect}", shell(command))[1]
+    options = re.search(r"add (--missing-value .*? mean)", shell(command, fails=True))[1]
     shell(f"{command} {options}")
     assert np.argwhere(np.isnan(read_all("data")[name])).tolist() == [[24, 1]]
     message = shell(f"{command} {options.partition(' --missing ')[0]}", fails=True)
@@ -86,9 +86,7 @@ def test_repeated_times_are_dropped_as_advised(shell, report, fails, stations):
 def test_a_measurement_that_is_named_like_an_id(shell):
     values = np.random.default_rng(0).normal(size=(30, 3))
     np.savetxt("a.csv", values, "%.4f", ",", header="a,glcm_Id,y", comments="")
-    message = shell("shard a.csv --out first")
-    option = re.search(r"warning: .*glcm_Id.* add (--read \S+)", message)[1]
-    shell(f"shard a.csv {option} --out data")
+    shell("shard a.csv --out data")
     np.testing.assert_allclose(read_all("data")["features"], values[:, :2], atol=1e-4)
 
 

@@ -157,8 +157,8 @@ def decide(column: Column) -> ColumnPlan:
         return _label(column)
     if specified is None and not column.named and is_row_index(column.name):
         return column.plan("drop", "it is a row index")
-    is_measured = profile.plain == profile.cells and not profile.whole
-    if specified is None and not (column.named or is_measured) and _ID.fullmatch(column.name):
+    is_named_id = specified is None and not column.named and _ID.fullmatch(column.name)
+    if is_named_id and not _has_fractions(profile):
         return column.plan("id", "its name denotes an id")
     if specified in ("word", "class"):
         return _words(column)
@@ -173,6 +173,14 @@ def decide(column: Column) -> ColumnPlan:
     if (profile.plain or profile.written) and not _are_codes(profile):
         raise no_number(column)
     return _words(column)
+
+
+def _has_fractions(profile: Profile) -> bool:
+    """Return whether a column holds measurements, and not ids such as 1.1 beside 1.10."""
+    if profile.whole or profile.plain < profile.cells:
+        return False
+    spellings = {text.rstrip("0") for text in profile.strings if "." in text}
+    return len(spellings) == sum("." in text for text in profile.strings)
 
 
 def is_id(name: str, specified: ColumnPlan) -> bool:

@@ -29,6 +29,7 @@ from mpidl.data.tables.columns.kinds import (
     decide,
     gaps_of,
     is_dated,
+    is_id,
     may_be_days,
     why_measured,
 )
@@ -199,6 +200,9 @@ class Planner(NamedTuple):
         is_time = series is not None and name in series.order
         if is_time and profile.stamps and profile.plain == profile.cells:
             specified = structs.replace(specified, kind=specified.kind or "date")
+        is_key = name == self.roles.split_by or (series is not None and name in series.by)
+        if is_key and not (named or is_label) and is_id(name, specified):
+            specified = structs.replace(specified, kind="id")  # even if it has fractions
         imputes = self.roles.missing and not self.roles.defers_gaps
         try:
             plan = decide(

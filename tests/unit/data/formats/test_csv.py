@@ -152,7 +152,7 @@ def test_letters_with_accents_are_the_same_however_they_are_written(table: Any) 
 
 def test_classes_that_look_alike_are_noted(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
-    for other, count in [("Red oak", 1), ("red_oak ", 1), ("red oak.", 1), ("red oaks", 0)]:
+    for other, count in [("Red oak", 0), ("red_oak ", 1), ("red oak.", 1), ("red oaks", 0)]:
         path.write_text(f"a,kind\n1,red oak\n2,{other}\n3,C\n4,C++\n")
         notes = open_source([path], "kind").notes
         assert sum("'red oak'" in note and "classes" in note for note in notes) == count, other

@@ -1,4 +1,4 @@
-"""`--read NAME=drop` either removes an array, or gets a note."""
+"""`--read NAME=drop` either removes an array, or is an error."""
 
 import json
 import struct
@@ -11,14 +11,18 @@ import pytest
 from mpidl.data import Reader
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.modeling.history.leaks import list_leaks
-from tests.support.data.planned import make_runner, write_arrays
+from tests.support.data.planned import write_arrays
 
-run = pytest.fixture(make_runner, name="run")
 X, EXTRA = np.random.default_rng(0).normal(size=(2, 200, 3))
 ARRAYS = {"x": X, "extra": EXTRA, "y": 2 * X[:, 1]}
 
 
-def write_source(name, run):
+def shard_with_and_without_typo(shell, command):
+    assert "has no array 'typo'" in shell(f"{command} --read typo=drop --out data", fails=True)
+    shell(f"{command} --out data")
+
+
+def write_source(name, shell):
     if name == "a.npz":
         np.savez(name, **ARRAYS)
     elif name == "parts.npz":
@@ -30,8 +34,8 @@ def write_source(name, run):
     elif name == "groups.h5":
         write_arrays(name, {f"g{i}/{n}": ARRAYS[n][i] for n in ARRAYS for i in range(5)})
     elif name == "stored":
-        write_source("a.npz", run)
-        run("shard a.npz --out stored")
+        write_source("a.npz", shell)
+        shell("shard a.npz --out stored")
     elif name == "rows.py:ROWS":
         Path("rows.py").write_text("ROWS = [dict(x=[i], extra=[i], y=i / 3) for i in range(5)]")
     else:
@@ -59,15 +63,14 @@ def write_source(name, run):
         pytest.param("a.zarr", marks=pytest.mark.slow),
     ],
 )
-def test_only_a_misspelled_name_gets_a_note(run, source):
-    write_source(source.split()[0], run)
-    text = run(f"shard {source} --read extra=drop --read typo=drop --out data")
-    assert text.count("no effect") == text.count("typo=drop") == 1
+def test_only_a_misspelled_name_is_an_error(shell, source):
+    write_source(source.split()[0], shell)
+    shard_with_and_without_typo(shell, f"shard {source} --read extra=drop")
     assert set(load_manifest("data").fields) == {"x", "y"}
 
 
 @pytest.mark.parametrize("source", ["a.idx", "a.txt --window 4", "images", "a.tar"])
-def test_a_format_with_fixed_fields_reports_the_name(run, source):
+def test_a_format_with_fixed_fields_reports_the_name(shell, source):
     Path("a.idx").write_bytes(struct.pack(">3I", 0x802, 4, 2) + bytes(range(8)))
     Path("a.txt").write_text("a few windows of text")
     with tarfile.open("a.tar", "w") as archive:
@@ -77,19 +80,16 @@ def test_a_format_with_fixed_fields_reports_the_name(run, source):
             archive.add(f"images/{label}/a.png", f"{label}.png")
             Path("label").write_text(label)
             archive.add("label", f"{label}.cls")
-    text = run(f"shard {source} --read typo=drop --out data")
-    assert text.count("no effect") == text.count("typo=drop") == 1
+    shard_with_and_without_typo(shell, f"shard {source}")
 
 
 @pytest.mark.parametrize("source", ["a.parquet", "a.jsonl"])
-def test_a_corpus_in_a_column_reports_only_a_misspelled_name(run, source):
+def test_a_corpus_in_a_column_reports_only_a_misspelled_name(shell, source):
     row = {"text": "a few windows of text", "year": 1999}
     table = pytest.importorskip("pyarrow").Table.from_pylist([row])
     pytest.importorskip("pyarrow.parquet").write_table(table, "a.parquet")
     Path("a.jsonl").write_text(json.dumps(row))
-    drops = "--read year=drop --read typo=drop"
-    text = run(f"shard {source} --format text --window 4 {drops} --out data")
-    assert text.count("no effect") == text.count("typo=drop") == 1
+    shard_with_and_without_typo(shell, f"shard {source} --format text --window 4 --read year=drop")
 
 
 @pytest.mark.parametrize(
@@ -100,12 +100,11 @@ def test_a_corpus_in_a_column_reports_only_a_misspelled_name(run, source):
         "list.csv --feature {run}/x --read extra=drop --read run=drop",
     ],
 )
-def test_only_a_misspelled_member_gets_a_note(run, options):
+def test_only_a_misspelled_member_is_an_error(shell, options):
     records = np.rec.fromarrays(X.T, names="a,b,extra")
     write_arrays("a.h5", {"first/x": records, "second/x": records})
     Path("list.csv").write_text("run,y\nfirst,0.5\nsecond,1.5\n")
-    text = run(f"shard a.h5 {options} --read typo=drop --out data")
-    assert text.count("no effect") == text.count("typo=drop") == 1
+    shard_with_and_without_typo(shell, f"shard a.h5 {options}")
     assert load_manifest("data").fields["x"].shape[-1] == 2
 
 
@@ -132,19 +131,20 @@ class Extended(Plain):
 """
 
 
-def test_the_check_reads_no_further_sample_and_no_dropped_value(run):
+def test_the_check_reads_no_further_sample_and_no_dropped_value(shell):
     Path("rows.py").write_text(COUNTING)
-    run("shard rows.py:Plain --out plain")
+    shell("shard rows.py:Plain --out plain")
     drops = "--read unset=drop --read empty=drop --read none=drop"
-    assert "no effect" not in run(f"shard rows.py:Extended {drops} --out extended")
+    assert "no effect" not in shell(f"shard rows.py:Extended {drops} --out extended")
     with Reader("plain") as plain, Reader("extended") as extended:
         np.testing.assert_equal(extended.read([(0, 4)]), plain.read([(0, 4)]))
 
 
-def test_a_leaking_column_of_an_array_cannot_be_dropped_by_name(run):
+def test_a_leaking_column_of_an_array_cannot_be_dropped_by_name(shell):
     np.save("x.npy", X)
     np.save("y.npy", ARRAYS["y"])
-    assert "no effect" in run("shard x.npy y.npy --read features[1]=drop --out data")
+    assert "has no array" in shell("shard x.npy y.npy --read features[1]=drop --out data", True)
+    shell("shard x.npy y.npy --out data")
     (leak,) = list_leaks(Path("data"), {})
     assert "features[1]" in leak.what
     assert "--read" not in leak.remedy

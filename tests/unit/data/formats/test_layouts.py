@@ -147,8 +147,8 @@ def test_words_without_an_effect_are_not_ignored(tmp_path: Path) -> None:
     path = save(tmp_path / "a.npz", {"x": X, "y": Y})
     with raises(DataError, match="5 axes", file=path, option="--axes"):
         open_source([path], plan=read_words(axes=["sample,time,channel,y,x"]))
-    source = open_source([path], plan=read_words(missing=["z=-999"]))
-    assert "'z'" in source.notes[-1] and "x, y" in source.notes[-1]
+    with raises(DataError, match="has no array", column="z"):
+        open_source([path], plan=read_words(missing=["z=-999"]))
 
 
 def test_a_late_sample_with_two_classes_is_not_lost(tmp_path: Path) -> None:

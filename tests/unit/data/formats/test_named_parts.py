@@ -64,9 +64,8 @@ def test_part_replaces_the_split_of_stored_names(tmp_path, layout, mpidl):
 
 def test_part_does_not_override_names_that_the_options_give(tmp_path):
     path = write_splits(tmp_path, "{0}_{1}")
-    source = open_source([path], features=["x_test"], label=["t_test"], part="train")
-    np.testing.assert_allclose(source.read(0, 8)["x_test"], X["test"], rtol=1e-6)
-    assert "--part has no effect" in " ".join(source.notes)
+    with pytest.raises(DataError, match="do not belong to a part"):
+        open_source([path], features=["x_test"], label=["t_test"], part="train")
 
 
 def test_labels_never_come_from_another_split(tmp_path, mpidl):
@@ -86,11 +85,11 @@ def test_labels_never_come_from_another_split(tmp_path, mpidl):
 
 
 @pytest.mark.parametrize("names", [["x"], ["Te", "Tr"]])
-def test_part_without_splits_gets_a_warning(tmp_path, names):
+def test_part_without_splits_is_an_error(tmp_path, names):
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file.update(dict.fromkeys(names, X["train"]))
-    source = open_source([tmp_path / "a.h5"], features=names, part="test")
-    assert "--part has no effect" in " ".join(source.notes)
+    with pytest.raises(DataError, match="do not belong to a part"):
+        open_source([tmp_path / "a.h5"], features=names, part="test")
 
 
 def test_an_inner_sample_axis_needs_the_full_names(tmp_path, mpidl):

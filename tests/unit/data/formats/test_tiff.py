@@ -110,12 +110,11 @@ def test_float_nodata_is_missing(tmp_path: Path, written: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["u1", "u4"])
-def test_integer_nodata_is_named_with_its_option(tmp_path: Path, dtype: str) -> None:
+def test_integer_nodata_is_a_fill_value(tmp_path: Path, dtype: str) -> None:
     save(tmp_path, np.array([[0, 7]], dtype), **nodata("0"))
-    image, notes = first(tmp_path)
-    assert image.tolist() == [[0, 7]] and "--missing-value=0" in notes
-    image, _ = first(tmp_path, plan=read_words(missing=["0"]))
-    np.testing.assert_array_equal(image, [[np.nan, 7]])
+    assert open_source([tmp_path]).fields["image"].fill == 0
+    image, _ = first(tmp_path, plan=read_words(missing=["7"]))
+    np.testing.assert_array_equal(image, [[np.nan, np.nan]])
 
 
 def test_bands_are_dropped_only_on_request(tmp_path: Path) -> None:
@@ -163,7 +162,9 @@ def test_deep_color_png_is_named(tmp_path: Path) -> None:
     chunks = map(chunk, [header, b"IDAT" + zlib.compress(bytes(7)), b"IEND"])
     (tmp_path / "a").mkdir()
     (tmp_path / "a/0.png").write_bytes(b"\x89PNG\r\n\x1a\n" + b"".join(chunks))
-    assert "16 bits" in first(tmp_path)[1]
+    with raises(DataError, match="16 bits", option="--colors"):
+        first(tmp_path)
+    assert "16 bits" in first(tmp_path, colors="rgb")[1]
 
 
 def test_pages_of_a_stack_are_samples_with_masks(tmp_path: Path) -> None:

@@ -66,10 +66,9 @@ def test_a_trained_model_needs_no_words(tmp_path: Path) -> None:
         open_source([tmp_path / "a.npz"], "y", known=known)
 
 
-def test_a_class_that_may_stand_for_no_label_is_noted(tmp_path: Path) -> None:
-    source = open_source([_hdf5(tmp_path / "a.h5", ["oak", "NaN", "pine"])], "tree")
-    assert source.class_names == ("NaN", "oak", "pine")
-    assert any("'NaN'" in note for note in source.notes)
+def test_a_class_that_may_stand_for_no_label_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="'NaN'"):
+        open_source([_hdf5(tmp_path / "a.h5", ["oak", "NaN", "pine"])], "tree")
 
 
 @pytest.mark.parametrize("dtype", [str, "S5"])

@@ -142,7 +142,7 @@ def test_a_model_without_grids_gets_cubes_in_the_trained_order(
     u = xarray.DataArray(np.random.default_rng(0).random((4, 3, 3, 3)), dims=["sample", *trained])
     save("a.nc", u=u, v=u, w=u[:, 0, 0, 0])
     save("b.nc", u=u.transpose("sample", *given))
-    command(f"shard a.nc --feature u --label {label} --axes sample,z,y,x --out data")
+    command(f"shard a.nc --feature u --label {label} --axes sample,level,y,x --out data")
     monkeypatch.setattr(InputSpec, "with_grids", lambda spec, *_: spec)  # as in 0.8.0
     train("mlp", "optim.lr = 1e-4")
     expected = predict("data").sortby("source_row").value

@@ -237,7 +237,7 @@ def test_cubes_meet_their_labels(body):
         file["u"] = file["v"] = values
     source = Path("net.py").read_text()
     Path("net.py").write_text(source.replace("return x + 0", f"return ({body}) + 0"))
-    command("index a.h5 --feature u --label v --axes sample,z,y,x --out data")
+    command("index a.h5 --feature u --label v --axes sample,level,y,x --out data")
     assert train()["r2"] > 0.95
     command("predict run a.h5 --out out.nc")
     np.testing.assert_allclose(

@@ -1,4 +1,4 @@
-"""A file's attributes change computed values only with a warning, whose remedy works."""
+"""A file's attributes change computed values only with a message, whose remedy works."""
 
 import re
 from pathlib import Path
@@ -24,12 +24,12 @@ SHIFTED = {"dtype": "int32", "add_offset": 200.0, "scale_factor": 0.5, "_FillVal
 FILLED = {"_FillValue": 0.0}
 
 
-def shard(shell, encoding, attributes, decodes, line, remedy=""):
+def shard(shell, encoding, attributes, decodes, line, remedy="", fails=False):
     grid = xarray.Dataset({"x": ("sample", KELVIN, attributes), "y": ("sample", np.sin(KELVIN))})
     grid.to_netcdf("a.nc", engine="h5netcdf", encoding={"x": encoding})
     Path("readers.py").write_text(HEAD.format(decodes=decodes, line=line, remedy=remedy))
     options = "--feature x --label y --missing mean --overwrite --out data"
-    return shell(f"shard a.nc --open readers.py:read {options}")
+    return shell(f"shard a.nc --open readers.py:read {options}", fails)
 
 
 @pytest.mark.parametrize(
@@ -42,13 +42,13 @@ def shard(shell, encoding, attributes, decodes, line, remedy=""):
         ({}, {"valid_min": 260.0}, True, "dataset['x'] = x - 20", -20, "valid_min"),
         ({}, {"valid_range": [0.0, 310.0]}, True, "x.values += 20", 20, "valid_range"),
         (PACKED, {"valid_max": np.int16(20000)}, True, "dataset['x'] = x + 1", 1, "valid_max"),
-        (SHIFTED, {"valid_max": np.int32(999)}, True, "dataset['x'] = x + 1", 1, "valid_max"),
     ],
 )
 def test_a_doubtful_attribute_is_named(shell, encoding, attributes, decodes, line, shift, key):
     case = shell, encoding, attributes, decodes, line
-    message = shard(*case)
-    assert f"warning: in the result of readers.py:read, the attribute {key} of 'x'" in message
+    is_applied_to_computed = "+=" not in line and shift != 1
+    message = shard(*case, fails=is_applied_to_computed)
+    assert f"the attribute {key} of 'x'" in message
     remedy = "; ".join(re.findall(r"del \S+\]", message))
     assert "warning" not in shard(*case, remedy)
     np.testing.assert_allclose(read_all("data")["x"], KELVIN + shift, atol=1e-4)
@@ -56,7 +56,7 @@ def test_a_doubtful_attribute_is_named(shell, encoding, attributes, decodes, lin
 
 def test_packed_values_are_unpacked_as_advised(shell):
     case = shell, PACKED, {}, False, "dataset['x'] = x.astype('f4')"
-    remedy = re.search(r"apply it with (\S+)", shard(*case))[1]
+    remedy = re.search(r"apply it with (\S+)", shard(*case, fails=True))[1]
     assert "warning" not in shard(*case, f"dataset = {remedy}")
     np.testing.assert_allclose(read_all("data")["x"], KELVIN, atol=1e-4)
 

@@ -109,7 +109,7 @@ def test_several_sample_dimensions_lead_to_a_function(shell, rng):
     xarray.Dataset({"u": (("time", "y", "x"), rng.random((3, 4, 5)))}).to_netcdf("a.nc")
     remedy = "stack the dimensions in a function for --open"
     assert remedy in shell("shard a.nc --dim time,y --out data", fails=True)
-    assert remedy in shell("shard a.nc --axes sample,sample,x --out data")
+    assert remedy in shell("shard a.nc --axes sample,sample,x --out data", fails=True)
 
 
 @pytest.mark.parametrize(

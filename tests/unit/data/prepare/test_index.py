@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.prepare.index import IndexOptions, IndexResult, index_files
 from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage import shard_cache
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import DataError
@@ -155,7 +156,9 @@ def test_missing_values_are_counted_and_left_out(tmp_path: Path, index: Index) -
     path = make(tmp_path / "a.nc", x)
     with h5py.File(path, "r+") as file:
         file["fields/x"].attrs["_FillValue"] = np.array([1e20], np.float32)
-    found = index(path)
+    with raises(DataError, match="declares missing", column="x"):
+        index(path)
+    found = index(path, plan=read_words(["x=number"]))
     missing = found.missing["x"]
     assert (missing.nan, missing.infinite, missing.fill) == (2, 1, 4)
     assert (missing.samples, missing.good) == (3, 34)
@@ -181,7 +184,7 @@ def test_chunks_that_are_not_stored_are_fill_values(tmp_path: Path, index: Index
         x = file.create_dataset("x", (20, 3), "f4", chunks=(4, 3), fillvalue=7.0)
         x[4:8] = 1.0
         file["ballast"] = np.zeros((20, 100))  # for the file to be larger than x claims to be
-    index(tmp_path / "a.h5", features=["x"])
+    index(tmp_path / "a.h5", features=["x"], plan=read_words(["x=number"]))
     with Reader(tmp_path / "set") as reader:
         found = reader.read([(0, 20)])["x"]
     np.testing.assert_array_equal(found[:, 0], [7] * 4 + [1] * 4 + [7] * 12)

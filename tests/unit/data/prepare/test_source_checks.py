@@ -1,6 +1,7 @@
 """An index of mpidl's own shards keeps their checksums, and so do `sign` and `verify`."""
 
 import json
+import re
 from pathlib import Path
 
 import h5py
@@ -60,14 +61,14 @@ def test_a_touched_shard_stays_valid_unless_it_has_changed():
 
 @pytest.mark.parametrize("selection", ["", "--isel x=::2"])
 @pytest.mark.parametrize("part", ["u", "time", "header"])
-def test_the_warning_shows_how_to_omit_a_damaged_shard(part, selection, capsys):
+def test_the_error_shows_how_to_omit_a_damaged_shard(part, selection, capsys):
     if part == "header":
         SHARD.write_bytes(bytes(512) + SHARD.read_bytes()[512:])
     else:
         zero_values(SHARD, part)
-    assert (index(f"flow {PAIRS}") == 0) == (part == "u")
+    assert index(f"flow {PAIRS}") != 0
     messages = capsys.readouterr().err
-    assert f"{SHARD} does not match" in messages
+    assert re.search(f"{SHARD}:? does not match", messages)
     assert index(f"flow {PAIRS} {selection} {find_selections(messages)}") == 0
     assert "warning" not in capsys.readouterr().err
     assert read_dataset("view")[0]["u"][:, 0].tolist() == [2, 3, 4, 10, 11, 12]
@@ -80,8 +81,9 @@ def test_an_edited_shard_is_accepted_and_protected(capsys, monkeypatch):
         file["new"] = file["time"][:][::-1]
         del file["time"]
         file.move("new", "time")
-    assert index(f"flow {PAIRS}") == 0
+    assert index(f"flow {PAIRS}") != 0
     assert "--isel sample=:4,8:" in capsys.readouterr().err
+    assert index(f"flow {PAIRS} --accept-changes") == 0
     assert read_dataset("view")[0]["u"][2:8, 0].tolist() == [4, 8, 7, 6, -1, 9]
     zero_values(SHARD, "u")
     with raises(DataError, file=str(SHARD.absolute())):
@@ -93,7 +95,7 @@ def test_sign_and_verify_report_damage(capsys):
     key = write_key(Path("key.pem").absolute(), new_ec())
     for damaged in [], [str(SHARD)]:
         for line in f"sign flow --identity {key}", "verify flow --trusted key.pub":
-            assert main([*line.split(), "--json"]) == bool(damaged and line.startswith("verify"))
+            assert main([*line.split(), "--json"]) == bool(damaged)
             out, err = capsys.readouterr()
             assert json.loads(out)["damaged"] == damaged and ("warning" in err) == bool(damaged)
         zero_values(SHARD, "u")

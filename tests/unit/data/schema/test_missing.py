@@ -15,6 +15,7 @@ import pytest
 from mpidl.config import build_config
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.log import route_notes
@@ -34,7 +35,7 @@ def index(tmp_path: Path, context: Any, y: np.ndarray = Y, **options: Any) -> Ma
         with h5py.File(path, "w") as file:
             file["x"], file["y"] = X, labels
             file["x"].attrs["_FillValue"] = X[3, 0]
-    chosen = IndexOptions(labels=["y"], overwrite=True, **options)
+    chosen = IndexOptions(labels=["y"], overwrite=True, plan=read_words(["x=number"]), **options)
     return index_files(paths, tmp_path / "set", chosen, context, note=print).manifest
 
 

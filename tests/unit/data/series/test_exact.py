@@ -194,8 +194,8 @@ def test_many_uneven_integers_are_classes_only_by_name(tmp_path, name, count, pl
 def test_types_of_pandas():
     frame = pd.DataFrame(
         {
-            "user_id": [None, 1234567.25, 2.0, 3.0],
-            "grade": pd.Categorical([1, 2, 5, 2]),
+            "user_id": [None, 1234567.0, 2.0, 3.0],
+            "grade": pd.Categorical([1, 2, 2, 2]),
             "band": pd.cut([1, 2, 8, 9], [0, 5, 10]),
             "month": pd.period_range("2023-11", periods=4, freq="M"),
             "y": pd.to_timedelta([1, 2, 3, 4.5], "min"),
@@ -203,9 +203,14 @@ def test_types_of_pandas():
     )
     source = read_table(FrameTable(frame), Roles(plan=SERIES), "x")
     arrays = source.read(0, 4)
-    assert source.fields["features"].columns == ("grade", "band=0 to 5", "band=5 to 10")
-    assert arrays["features"].tolist() == [[1, 1, 0], [2, 1, 0], [5, 0, 1], [2, 0, 1]]
+    assert source.fields["features"].columns == (
+        "grade=1",
+        "grade=2",
+        "band=0 to 5",
+        "band=5 to 10",
+    )
+    assert arrays["features"].tolist() == [[1, 0, 1, 0], [0, 1, 1, 0], [0, 1, 0, 1], [0, 1, 0, 1]]
     assert arrays["label"].tolist() == [60, 120, 180, 270]
     assert source.values("month").tolist() == [p.start_time.timestamp() for p in frame["month"]]
-    again = read_table(FrameTable(frame), Roles(known={"grade": {}}, plan=source.plan), "x")
-    assert list(again.keys) == ["", "1234567.25", "2", "3"]
+    again = read_table(FrameTable(frame), Roles(known={"grade=1": {}}, plan=source.plan), "x")
+    assert list(again.keys) == ["", "1234567", "2", "3"]

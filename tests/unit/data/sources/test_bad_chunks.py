@@ -63,7 +63,8 @@ def test_unwritten_samples_are_reported_but_masked_regions_are_not(run, command)
         command = command.replace(" a", " aa")  # xarray keeps files open
         write(command, box, **options)
         status, output = run(command)
-        assert status == 0 and ("never written" in output) == is_reported, output
+        assert ("never written" in output) == is_reported, output
+        assert bool(status) == (box == np.s_[:8]), output
 
 
 @pytest.mark.ci

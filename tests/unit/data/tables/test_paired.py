@@ -152,7 +152,7 @@ def test_no_command_is_offered_whose_samples_lack_a_role(shell, labels):
     for files in ("whole.csv x.csv", "whole.csv y.csv", "stacked.csv"):
         message = shell(f"shard {files} --label t --out data", fails=True)
         assert "--missing" not in message and "run:" not in message
-    assert "warning" in shell("shard x.csv y.csv --label t --real-labels --missing mean --out data")
+    shell("shard x.csv y.csv --label t --real-labels --missing mean --out data", fails=True)
 
 
 def test_the_remedy_for_an_autoencoder(shell):

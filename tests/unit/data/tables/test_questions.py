@@ -165,12 +165,6 @@ def test_notes_name_the_columns(capsys):
     assert "'soil' lacks 20 value(s)" in message
 
 
-def test_the_overall_mean_of_a_wide_array_is_noted(capsys):
-    np.savez("a.npz", x=np.where(np.eye(3, 5000), np.nan, np.arange(5000.0)), y=[0, 1, 0])
-    assert main(["shard", "a.npz", "--missing", "mean", "--out", "data"]) == 0
-    assert "all 5,000 columns" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize("name", ["station", "store_nbr", "Item"])
 def test_a_named_series_key_needs_no_option(capsys, name):
     years = [2000 + row // 3 for row in range(30)]

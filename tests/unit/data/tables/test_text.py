@@ -340,10 +340,10 @@ def test_the_directives_of_an_xvg_file_are_not_a_header(tmp_path: Path, width: i
     assert labeled.read(0, 30)["label"].tolist() == [row[1] for row in rows]
 
 
-def test_numbers_below_a_title_stay_text_until_an_option_asks_for_columns(tmp_path: Path) -> None:
+def test_numbers_below_a_title_need_an_option(tmp_path: Path) -> None:
     path = tmp_path / "a.txt"
     path.write_text("Pitches, by voice\nt u v\n" + "".join(f"{n} {n}.5 -{n}\n" for n in range(99)))
-    text = open_source([path])
-    assert "tokens" in text.fields and "--format csv" in " ".join(text.notes)
-    assert "--format csv" not in " ".join(open_source([path], format="text").notes)
+    with raises(DataError, option="--format"):
+        open_source([path])
+    assert "tokens" in open_source([path], format="text").fields
     assert open_source([path], label=["u"]).samples == 99
