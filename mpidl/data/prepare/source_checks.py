@@ -1,4 +1,4 @@
-"""Lets an index of mpidl's own shards keep their checksums, and reports shards that differ."""
+"""Lets an index of mpidl's own shards keep their checksums, and rejects shards that differ."""
 
 from __future__ import annotations
 
@@ -42,6 +42,20 @@ def find_mismatches(shards: Mapping[str, Shard], context: Context) -> set[str]:
         files = sorted(shards)[context.rank :: context.size]
         local = [file for file in files if not matches_manifest(Path(file), shards[file])]
     return {file for part in context.allgather_object(local, list[str]) for file in part}
+
+
+def refuse_damaged_files(paths: Sequence[Path], context: Context) -> None:
+    """Reject shard files that are named one by one, and so bypass their checksums. Collective."""
+    files = [str(absolute_path(path)) for path in paths]
+    shards = context.on_root(
+        lambda: find_source_shards(files), "looking for checksums", dict[str, Shard]
+    )
+    if shards and (damaged := find_mismatches(shards, context)):
+        remedy = (
+            "restore it, or omit this file; if you have edited it, run 'mpidl index' with "
+            "--accept-changes on these files, and shard that index"
+        )
+        raise DataError(_MISMATCH, file=min(damaged), remedy=remedy, agreed=True)
 
 
 def _list_used_files(manifest: Manifest) -> Iterator[str]:

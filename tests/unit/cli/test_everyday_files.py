@@ -77,16 +77,14 @@ def test_the_advice_on_unnamed_and_constant_columns_works(capsys):
 
 
 @pytest.mark.parametrize("codes", [[3, 7, 20], [0.5, 1.5, 2.5], ["3", "7", "20"]])
-def test_categories_in_a_typed_column_take_effect_or_warn(codes, capsys):
+def test_categories_in_a_typed_column_take_effect(codes, capsys):
     table = pytest.importorskip("pandas").DataFrame({"x": np.arange(90) / 7, "site": codes * 30})
     table.to_parquet("t.parquet")
     assert not main(
         ["shard", "t.parquet", "--label", "x", "--read", "site=category", "--out", "input"]
     )
     with Reader("input") as reader:
-        is_numeric = reader.fields["features"].shape == (1,)
-    assert is_numeric == ("warning: column 'site': read as numbers" in capsys.readouterr().err)
-    assert is_numeric != isinstance(codes[0], str)
+        assert set(reader.fields["features"].columns) == {f"site={code}" for code in codes}
     line = "shard t.parquet --label site --overwrite --out label --read site="
     assert not main(f"{line}category".split())
     if "--read site=class" in capsys.readouterr().err:
@@ -164,7 +162,7 @@ def test_a_tiny_flag_for_missing_values_is_named_and_accepted_as_an_option(capsy
             assert reader.fields["features"].statistics.mean > 35
 
 
-def test_a_complex_column_gets_a_warning(capsys):
+def test_a_complex_column_keeps_both_parts():
     pytest.importorskip("pandas")
     Path("a.bin").touch()
     Path("readers.py").write_text(
@@ -174,4 +172,5 @@ def test_a_complex_column_gets_a_warning(capsys):
         "    return pandas.DataFrame({'f': f**2, 'impedance': np.exp(1j * f), 'y': np.sin(f)})\n"
     )
     assert not main(["shard", "a.bin", "--open", "readers.py:read", "--label", "y", "--out", "d"])
-    assert capsys.readouterr().err.count("'impedance' has complex numbers") == 1
+    with Reader("d") as reader:
+        assert reader.fields["features"].columns == ("f", "impedance.real", "impedance.imag")

@@ -57,10 +57,10 @@ def test_an_advised_command_quotes_its_path():
 
 @pytest.mark.ci
 @pytest.mark.parametrize("option", ["", "--label y", "--read y=feature"])
-def test_a_label_between_x_and_z_gives_a_warning(option, capfd):
+def test_a_label_between_x_and_z_needs_an_option(option, capfd):
     np.savez("a.npz", **dict(zip("xyz", VALUES.T, strict=True)))
-    command(f"shard a.npz {option} --out data")
-    assert ("components of a vector" in capfd.readouterr().err) == (not option)
+    assert bool(main(f"shard a.npz {option} --out data".split())) == (not option)
+    assert ("the label or a component" in capfd.readouterr().err) == (not option)
 
 
 @pytest.mark.parametrize("verb", ["shard", "index"])

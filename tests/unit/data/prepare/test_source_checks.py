@@ -74,6 +74,15 @@ def test_the_error_shows_how_to_omit_a_damaged_shard(part, selection, capsys):
     assert read_dataset("view")[0]["u"][:, 0].tolist() == [2, 3, 4, 10, 11, 12]
 
 
+def test_a_damaged_shard_is_not_copied_as_a_plain_file(capsys):
+    line = f"shard {SHARD} --feature u --out copy --overwrite".split()
+    assert main(line) == 0
+    zero_values(SHARD, "u")
+    assert main(line) != 0 and "does not match" in capsys.readouterr().err
+    assert index(f"{SHARD} --feature u --accept-changes") == 0
+    assert main(["shard", "view", "--out", "copy", "--overwrite"]) == 0
+
+
 def test_an_edited_shard_is_accepted_and_protected(capsys, monkeypatch):
     monkeypatch.setattr("mpidl.data.storage.reader.EAGER_BYTES", 0)
     with h5py.File(SHARD, "r+") as file:
