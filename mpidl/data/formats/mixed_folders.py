@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from mpidl.comm import launcher
 from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES
 from mpidl.data.tables.folders import ARROW_SUFFIXES
 from mpidl.errors import DataError
 from mpidl.files import reading
+from mpidl.log import logger
 from mpidl.messages import list_names
 
 MAX_NAMED = 3  # files in a message
@@ -39,13 +41,19 @@ def list_folder_files(path: Path, names: Sequence[str], format: str | None) -> l
         return files if format in ("hdf5", "hdf5-table", "netcdf", "matlab") else [path]
     if not has_others:
         return files
-    if names:
-        return files if _has_array(files[0], names) else [path]
     kinds = {"hdf5": SUFFIXES, "parquet": ARROW_SUFFIXES, "images": IMAGE_SUFFIXES}
     members = {
         kind: [entry.name for entry in entries if entry.suffix.lower() in endings]
         for kind, endings in kinds.items()
     }
+    if names:
+        reads_hdf5 = _has_array(files[0], names)
+        omitted = members["parquet"] + members["images"] if reads_hdf5 else members["hdf5"]
+        if not launcher.rank():
+            logger.notice(
+                f"{path}: the field names select other files than {list_names(omitted, MAX_NAMED)}"
+            )
+        return files if reads_hdf5 else [path]
     listed = "; ".join(list_names(each, MAX_NAMED) for each in members.values() if each)
     raise DataError(
         f"has several kinds of data: {listed}",

@@ -51,10 +51,7 @@ def refuse_damaged_files(paths: Sequence[Path], context: Context) -> None:
         lambda: find_source_shards(files), "looking for checksums", dict[str, Shard]
     )
     if shards and (damaged := find_mismatches(shards, context)):
-        remedy = (
-            "restore it, or omit this file; if you have edited it, run 'mpidl index' with "
-            "--accept-changes on these files, and shard that index"
-        )
+        remedy = "restore it, or omit this file; if you have edited it, copy it to another folder"
         raise DataError(_MISMATCH, file=min(damaged), remedy=remedy, agreed=True)
 
 

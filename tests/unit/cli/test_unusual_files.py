@@ -117,17 +117,16 @@ def test_a_series_column_is_no_place_in_the_files(run, key):
     assert read_dataset("data/train")["label"].max() <= read_dataset("data/test")["label"].min()
 
 
-@pytest.mark.parametrize("label", ["", "--label label"])
-def test_an_hdf5_file_does_not_hide_the_tables_of_a_folder(run, label):
+def test_an_hdf5_file_does_not_hide_the_tables_of_a_folder(run):
     parquet = pytest.importorskip("pyarrow.parquet")
     from pyarrow import table
 
     Path("raw").mkdir()
     parquet.write_table(table({"a": normal(9), "label": np.arange(9) % 2}), "raw/part.parquet")
     write_arrays("raw/weights.h5", {"w": normal(4, 3)})
-    output = run(f"shard raw {label} --out tables")
-    assert "warning" in output and "weights.h5; --format hdf5" in output
-    assert "part.parquet; --format parquet" in run("shard raw --feature w --out arrays")
+    assert "--format hdf5 or --format parquet" in run("shard raw --out tables", fails=True)
+    assert "weights.h5" in run("shard raw --label label --out tables")
+    assert "part.parquet" in run("shard raw --feature w --out arrays")
     assert "warning" not in run("shard raw --format parquet --out selected")
     assert [load_manifest(name).samples for name in ("tables", "arrays")] == [9, 4]
 
@@ -137,7 +136,8 @@ def test_a_large_plot_does_not_hide_the_hdf5_file_of_a_folder(run):
     Path("raw").mkdir()
     write_arrays("raw/a.h5", {"x": normal(40, 3)})
     image.fromarray(normal(100, 50).view("u1")).save("raw/plot.png")
-    assert "plot.png" in run("shard raw --out data")
+    assert "--format hdf5 or --format images" in run("shard raw --out data", fails=True)
+    run("shard raw --format hdf5 --out data")
     assert load_manifest("data").samples == 40
 
 
@@ -161,7 +161,7 @@ def test_a_few_plots_do_not_hide_the_hdf5_file_of_a_folder(run):
     write_arrays("raw/a.h5", {"x": normal(40, 3)})
     for name in "ab":
         Path(f"raw/{name}.png").write_bytes(b"plot")
-    run("shard raw --out data")
+    run("shard raw --feature x --out data")
     assert load_manifest("data").samples == 40
 
 

@@ -151,7 +151,7 @@ def test_an_unplanned_model_without_column_names_takes_all_columns(run):
     columns = {"id": ROWS, "a": np.where(ROWS == 3, -999, ROWS % 7)}
     np.savez("a.npz", features=np.stack([*columns.values()], 1).astype("f4"), label=ROWS % 2)
     write_table(**columns, label=ROWS % 2)
-    train(run, "a.npz --read features=number", planned=False)
+    train(run, "a.npz", "--read", "features=number", planned=False)
     assert_read_as_trained(run, "a.csv")
 
 
