@@ -125,7 +125,8 @@ def _refuse_label_of_file(fields: Mapping[str, SurveyedField], roles: Roles, whe
     )
     rows = [name for name, field in fields.items() if field.stored.sample_axis is not None]
     for name, field in fields.items() if rows and not is_decided else ():
-        if field.given in roles.labels and not (field.shapes.size or field.matches[0].group):
+        is_scalar = name not in rows and not field.shapes.size
+        if field.given in roles.labels and is_scalar and not field.matches[0].group:
             raise DataError(
                 f"the label {name!r} is one value for each file, so a sample may be a file or a "
                 f"row of {rows[0]!r}",

@@ -251,7 +251,7 @@ def test_a_run_with_transposed_cubes_resumes_with_a_warning(monkeypatch, capfd):
         file["u"] = file["v"] = np.random.default_rng(0).normal(size=(4, 4, 4, 4)).astype("f4")
     source = Path("net.py").read_text()
     Path("net.py").write_text(source.replace("return x + 0", "return x[:, None] + 0"))
-    command("index a.h5 --feature u --label v --axes sample,z,y,x --out data")
+    command("index a.h5 --feature u --label v --axes sample,level,y,x --out data")
     with monkeypatch.context() as earlier:  # as in 0.8.0
         earlier.setattr("mpidl.modeling.matching._returns_planes_first", lambda *_: False)
         before = train()["r2"]

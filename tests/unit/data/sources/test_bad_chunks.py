@@ -64,7 +64,7 @@ def test_unwritten_samples_are_reported_but_masked_regions_are_not(run, command)
         write(command, box, **options)
         status, output = run(command)
         assert ("never written" in output) == is_reported, output
-        assert bool(status) == (box == np.s_[:8]), output
+        assert bool(status) == (box == np.s_[:8] and "per file" not in command), output
 
 
 @pytest.mark.ci
