@@ -114,7 +114,8 @@ class Coding:
         values, inverse = np.unique(array, return_inverse=True)
         labels = values.tolist()
         if self.kind == "str":
-            numbers = {to_class_name(label): n for label, n in numbers.items()} | numbers
+            for label, number in list(numbers.items()):  # a stored class may have spaces around it
+                numbers.setdefault(to_class_name(label), number)
             match = match_spelling({*map(to_class_name, self.classes)}, self.form)
             is_text = array.dtype.kind == "U"
             labels = [
