@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, label_kind, training_options
-from mpidl.data.sources.labels import match_classes
+from mpidl.data.sources.labels import respell_classes
 from mpidl.data.sources.samples import with_variable_axes
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -63,7 +63,7 @@ def fit_to_fields(source: Source, earlier: Mapping[str, Field], where: str) -> S
     for name, before in fields.items():
         words = source.fields[name].class_names
         if words and before.class_names:
-            words = tuple(match_classes(source, words, before.class_names))
+            words = tuple(respell_classes(source, words, before.class_names))
             # The class -1 of an unlabeled sample selects the last entry.
             tables[name] = np.append(_numbers(words, before.class_names, where), -1)
 
@@ -87,7 +87,7 @@ def fit_to_fields(source: Source, earlier: Mapping[str, Field], where: str) -> S
 def with_classes_of(source: Source, first: Source, where: str) -> Source:
     """Return a split with the spelling and order of the first one's classes, if it has no other."""
     words, classes = source.class_names or (), first.class_names or ()
-    if words == classes or not {*match_classes(source, words, classes)} <= {*classes}:
+    if words == classes or not {*respell_classes(source, words, classes)} <= {*classes}:
         return source
     return fit_to_fields(source, first.labels, where)
 

@@ -299,7 +299,7 @@ def choose_classes(
 ) -> tuple[tuple[str, ...], dict[str, int]]:
     """Return the sorted class names, and the class index of each spelling in `counts`.
 
-    For a trained model each spelling stays a class, which `match_classes` later finds in the model.
+    For a trained model each spelling stays a class, which `respell_classes` later finds in the model.
 
     Raises:
         DataError: Only letter case tells two short names apart.
@@ -336,7 +336,7 @@ def with_case_rule(source: Source, label: str, form: str | None) -> Source:
     return replace(source, plan=(source.plan or OPEN).with_words(rule)) if form else source
 
 
-def match_classes(source: Source, words: Iterable[str], classes: Collection[str]) -> list[str]:
+def respell_classes(source: Source, words: Iterable[str], classes: Collection[str]) -> list[str]:
     """Return the class names `words` of a source as a trained model's `classes` spell them."""
     forms = (array.form for array in (source.plan or OPEN).arrays.values())
     return list(map(match_spelling(classes, next(filter(None, forms), None)), words))

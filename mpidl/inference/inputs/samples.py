@@ -28,7 +28,7 @@ from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
 from mpidl.data.sources.grids.aligning import align_with_model, describe_grids
-from mpidl.data.sources.labels import match_classes
+from mpidl.data.sources.labels import respell_classes
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
@@ -206,7 +206,7 @@ class RawSamples:
         if not ours or not theirs or ours == theirs:
             return None
         numbers = {word: number for number, word in enumerate(ours)}
-        theirs = tuple(match_classes(self.source, theirs, ours))
+        theirs = tuple(respell_classes(self.source, theirs, ours))
         unknown = [word for word in theirs if word not in numbers]
         if unknown:
             raise DataError(
