@@ -299,7 +299,7 @@ def choose_classes(
 ) -> tuple[tuple[str, ...], dict[str, int]]:
     """Return the sorted class names, and the class index of each spelling in `counts`.
 
-    For a trained model each spelling stays a class, which `respell_classes` later finds in the model.
+    For a trained model each spelling stays a class; see `respell_classes`.
 
     Raises:
         DataError: Only letter case tells two short names apart.
