@@ -45,7 +45,7 @@ from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import Roles, Source, name_files
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
-from mpidl.data.storage.arrays.unwritten import note_unwritten
+from mpidl.data.storage.arrays.unwritten import LOST, note_unwritten
 from mpidl.data.storage.described.slices import SliceReader, to_class_name
 from mpidl.data.storage.hdf5 import trusted_dataset
 from mpidl.data.storage.shard_cache import ShardCache
@@ -74,9 +74,17 @@ def name_fields(names: Sequence[str]) -> dict[str, str]:
 
 
 def open_slices(
-    paths: Sequence[Path], roles: Roles, per: SamplePer | None, context: Context | None
+    paths: Sequence[Path],
+    roles: Roles,
+    per: SamplePer | None,
+    context: Context | None,
+    *,
+    is_decided: bool = False,
 ) -> Source:
     """Return the samples that the features and labels of `roles` select. Collective.
+
+    Args:
+        is_decided: Whether the user has given --sample-per.
 
     Raises:
         DataError: An array is missing, or the fields do not have the same samples.
@@ -104,7 +112,28 @@ def open_slices(
             if along and field.stored.sample_axis is None and along in field.metadata["grid"].names:
                 fields[name] = survey.survey(name, field.given, along)
         with together(context, f"opening {name_files(paths)}"):
+            if not (per or is_decided or along) and table is None:
+                _refuse_label_of_file(fields, roles, name_files(paths))
             return _SlicedFiles(replace(survey, context=None), fields).source(names)
+
+
+def _refuse_label_of_file(fields: Mapping[str, SurveyedField], roles: Roles, where: str) -> None:
+    """Reject a label that is one number for a whole file, unless the options say what rows are."""
+    plan = roles.plan
+    is_decided = (
+        roles.known or plan.series or plan.axes or any(a.axes for a in plan.arrays.values())
+    )
+    rows = [name for name, field in fields.items() if field.stored.sample_axis is not None]
+    for name, field in fields.items() if rows and not is_decided else ():
+        is_scalar = name not in rows and not field.shapes.size
+        if field.given in roles.labels and is_scalar and not field.matches[0].group:
+            raise DataError(
+                f"the label {name!r} is one value for each file, so a sample may be a file or a "
+                f"row of {rows[0]!r}",
+                file=where,
+                option="--sample-per",
+                remedy="add --sample-per file, or --sample-per row",
+            )
 
 
 class _SlicedFiles:
@@ -189,13 +218,16 @@ class _SlicedFiles:
         for field in self._fields.values():
             for member in field.all_members:
                 known.update([member, f"{field.given.strip('/')}/{member}"])
-        return note_absent_drops(roles, known.__contains__, "the selection of features and labels")
+        return note_absent_drops(roles, known.__contains__)
 
     def _list_notes(self) -> tuple[str, ...]:
         notes: list[str] = []
         if table := self._survey.table:
             notes += table.notes
-        notes += note_unwritten(text for f in self._fields.values() for text in f.unwritten)
+        unwritten = [text for field in self._fields.values() for text in field.unwritten]
+        if not all(field.unwritten for field in self._fields.values()):  # each was surveyed alone
+            unwritten = [text.removesuffix(LOST) for text in unwritten]
+        notes += note_unwritten(unwritten)
         for name, field in self._fields.items():
             is_repeated = self._has_rows and field.stored.sample_axis is None and field.shapes.size
             if is_repeated and field.given in self._survey.roles.labels:

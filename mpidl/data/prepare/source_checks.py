@@ -1,4 +1,4 @@
-"""Lets an index of mpidl's own shards keep their checksums, and reports shards that differ."""
+"""Lets an index of mpidl's own shards keep their checksums, and rejects shards that differ."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from mpidl.data.sources.hdf5_discovery import absolute_path
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.data.storage.verification import ChecksumPolicy, matches_manifest
 from mpidl.errors import DataError, MpidlError
-from mpidl.log import WarningText
 
 _MISMATCH = "does not match its checksums, so it is damaged or was edited"
 
@@ -45,6 +44,17 @@ def find_mismatches(shards: Mapping[str, Shard], context: Context) -> set[str]:
     return {file for part in context.allgather_object(local, list[str]) for file in part}
 
 
+def refuse_damaged_files(paths: Sequence[Path], context: Context) -> None:
+    """Reject shard files that are named one by one, and so bypass their checksums. Collective."""
+    files = [str(absolute_path(path)) for path in paths]
+    shards = context.on_root(
+        lambda: find_source_shards(files), "looking for checksums", dict[str, Shard]
+    )
+    if shards and (damaged := find_mismatches(shards, context)):
+        remedy = "restore it, or omit this file; if you have edited it, copy it to another folder"
+        raise DataError(_MISMATCH, file=min(damaged), remedy=remedy, agreed=True)
+
+
 def _list_used_files(manifest: Manifest) -> Iterator[str]:
     if not manifest.table:
         yield from (shard.file for shard in manifest.shards)
@@ -58,24 +68,28 @@ def _list_samples(blocks: SampleBlocks, files: Collection[str]) -> list[int]:
     return list(np.flatnonzero(is_listed[blocks.files.values].repeat(blocks.rows.values)).tolist())
 
 
-def warn_of_mismatches(
+def refuse_mismatches(
     files: set[str], splits: Iterable[Manifest], sources: Iterable[SampleBlocks]
-) -> list[WarningText]:
-    """Return a warning if the splits take samples from any of these files."""
+) -> None:
+    """Raise a `DataError` if the splits take samples from any of these files."""
     used = sorted(files & {file for split in splits for file in _list_used_files(split)})
     if not used:
-        return []
+        return
     samples = [sample for blocks in sources for sample in _list_samples(blocks, used)]
     others = f", like {len(used) - 1:,} more: {', '.join(used[1:6])}" if used[1:] else ""
-    text = (
-        f"{used[0]} {_MISMATCH}{others}; the index accepts the present content\n  what to do: "
-        f"restore it, or omit its samples with {write_omission('--isel', 'sample', samples)}"
+    raise DataError(
+        _MISMATCH + others,
+        file=used[0],
+        option="--accept-changes",
+        remedy=f"restore it, or omit its samples with {write_omission('--isel', 'sample', samples)}"
+        "; if you have edited it, add --accept-changes",
     )
-    return [WarningText(text)]
 
 
 def list_source_defects(error: MpidlError, paths: Sequence[Path]) -> list[str]:
     """Return warnings about defects of the source datasets that may explain an error."""
+    if error.option == "--accept-changes":  # it describes the defect itself
+        return []
     manifests = {path: manifest for path in paths if (manifest := load_published(path))}
     warnings = []
     suspect = error.file
