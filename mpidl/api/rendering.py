@@ -32,6 +32,7 @@ PHRASES = {
     "shard": "try again",
     "shard_again": "give the data again",
     "header_row": 'reading={"header_row": N}',
+    "same_unit": "give the data the expected spelling",
     "regression_note": "",  # the caller has passed the float labels
 }
 

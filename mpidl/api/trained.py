@@ -31,7 +31,7 @@ from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays, is_cut
-from mpidl.data.schema.grid_comparison import ALIGNED_AXES
+from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import ConfigError, DataError, MpidlError, ShapeError
@@ -269,7 +269,7 @@ class Trained:
             if is_by_axes and (file := as_labeled_file(pair, spec)):
                 return open_file(file)
         except DataError as error:
-            if requires_axes or error.setting == ALIGNED_AXES:
+            if requires_axes or error.option == BY_POSITION:
                 raise
         try:
             return self._open_by_position(pair, scored=scored)
@@ -388,7 +388,7 @@ def _follow_axes(
     ordered = sorted(shared, key=dims.index)
     if ordered == shared:
         return output
-    logger.warning(
+    logger.notice(
         f"x has the axes {', '.join(ordered)} instead of {', '.join(shared)}. It is transposed "
         "for the model, and the predictions have the axes of x"
     )

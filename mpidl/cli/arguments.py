@@ -134,6 +134,13 @@ MissingValues = Annotated[
         text="a value that marks missing data, such as -999, or rain=-999 for one column",
     ),
 ]
+SameUnits = Annotated[
+    tuple[str, ...],
+    Flag(
+        metavar="UNIT=EXPECTED",
+        text="confirm that a file's unit is another spelling of the expected one, as in mb=hPa",
+    ),
+]
 Missing = Annotated[
     Literal["refuse", "mean"],
     Flag(
@@ -278,6 +285,7 @@ class ReadingOptions(OptionGroup, frozen=True):
     time_format: Annotated[tuple[str, ...], Flag(metavar="NAME=FORMAT")] = ()
     axes: Annotated[tuple[str, ...], Flag(metavar="AXIS,AXIS")] = ()
     missing_value: MissingValues = ()
+    same_unit: SameUnits = ()
     channels_first: bool = False
     channels_last: bool = False
     by_position: bool = False
@@ -298,10 +306,11 @@ class ReadingOptions(OptionGroup, frozen=True):
     def for_source(self) -> dict[str, Any]:
         """Return the options as keyword arguments for `open_source`."""
         from mpidl.data.schema.plan import OPEN
-        from mpidl.data.schema.plan_options import read_words
+        from mpidl.data.schema.plan_options import read_same_units, read_words
 
         channels = "first" if self.channels_first else "last" if self.channels_last else None
         plan = read_words(self.words, self.axes, self.missing_value, self.rename, self.time_format)
+        plan = plan.with_words(read_same_units(self.same_unit))
         given = {
             "label": self.label,
             "features": self.features,

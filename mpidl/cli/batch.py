@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 ErrorFile = Annotated[
     Path | None,
     Flag(
-        metavar="FILE", text="skip bad records instead of stopping, and list them in a JSONL file"
+        metavar="FILE",
+        text="skip bad records or rows instead of stopping, and list them in a JSONL file",
     ),
 ]
 Overwrite = Annotated[bool, Flag(text="replace an existing file")]

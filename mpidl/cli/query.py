@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from mpidl.cli.arguments import Plaintext
+from mpidl.cli.arguments import DatasetArguments, OpenFunction, Plaintext, SameUnits, choose_opener
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, refuse_existing, writing
@@ -57,6 +57,7 @@ class QueryCommand(Command, frozen=True):
         address: REST address to use instead of the one in endpoint.json, such as an SSH tunnel.
         identity: Identity whose client certificate authenticates you to the server.
         token: File with an access token (default: the file that endpoint.json names).
+        by_position: Send the values as they are stored, whatever their coordinates or column names.
     """
 
     ACCESS = NOTHING
@@ -70,16 +71,26 @@ class QueryCommand(Command, frozen=True):
     address: Annotated[tuple[str, int] | None, Flag(read=_address, metavar="HOST:PORT")] = None
     identity: Annotated[str, Flag(metavar="NAME")] = ""
     token: Annotated[Path | None, Flag(metavar="FILE")] = None
+    by_position: bool = False
+    same_unit: SameUnits = ()
+    opener: OpenFunction = ""
+    arguments: DatasetArguments = ()
     plaintext: Plaintext = False
 
     def run(self) -> JsonObject:
+        from mpidl.data.schema.plan_options import read_same_units
         from mpidl.inference.results.output import WRITERS, write_csv
         from mpidl.serving.client.query import check_input_file, infer_all, read_model_inputs
 
         _check(self)
         check_input_file(self.input)
+        options: dict[str, Any] = {"by_position": True} if self.by_position else {}
+        if self.same_unit:
+            options["plan"] = read_same_units(self.same_unit)
         connect, model = _connect(self)
-        inputs = read_model_inputs(self.input, model)
+        inputs = read_model_inputs(
+            self.input, model, options, choose_opener(self.opener, self.arguments)
+        )
         outputs = infer_all(connect, model, inputs)
         samples = len(next(iter(inputs.values()))) if model.max_batch_size else 1
         if self.output.suffix == ".csv" if self.output else not self.json:

@@ -43,17 +43,17 @@ def align_reader(
     there: str,
     option: str = SETTING,
     *,
-    moves_channels: bool = True,
+    is_fine_tuning: bool = False,
 ) -> Reader:
     """Return the reader or an aligned view of it, and log the warnings on rank 0.
 
     Args:
         there: The owner of the expected grids, for messages.
         option: What the user sets to keep the stored positions.
-        moves_channels: If false, the channel axis stays in its place.
+        is_fine_tuning: The channel axis stays in its place, and coordinates may have other values.
 
     Raises:
-        DataError: The dataset has another order, and cannot be aligned. Only rank 0 may see that.
+        DataError: The dataset cannot be aligned. Only rank 0 may see that.
     """
     if expected is None:
         return reader
@@ -64,16 +64,17 @@ def align_reader(
     actual = find_grids(Path(reader.place), manifest)
     if not (manifest.grids or actual.coordinates):
         return reader
-    if not moves_channels:
+    if is_fine_tuning:
         pairs = ((n, grid, actual.fields.get(n, grid)) for n, grid in expected.fields.items())
         expected = expected.with_fields({n: _with_channels_of(*grids) for n, *grids in pairs})
     alignments, findings = _compare_dataset(manifest, actual, expected)
     where = str(reader.folder) if reader.copy is None else reader.place
     if not expected.by_position:
-        findings.check_order(where, there, option)
+        check = findings.check_order if is_fine_tuning else findings.check
+        check(where, there, option)
     if is_root:
         for text in findings.warnings(where, there, option):
-            logger.warning(text)
+            logger.notice(text)
     return AlignedReader(reader, alignments) if alignments else reader
 
 

@@ -13,7 +13,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from mpidl.comm.transport import array_module, is_device
-from mpidl.data.schema.column_units import describe_other_units, list_units
+from mpidl.data.schema.categories import match_spelling
+from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid
 from mpidl.data.schema.grid_comparison import TRAINING_DATA, GridComparison, compare_grids
@@ -58,8 +59,7 @@ def read_arrays(
 
     Args:
         batch: An array, or a dict, DataFrame or Dataset of whole fields or of their columns.
-        is_lenient: Transpose images with their channels first, and only warn of a field that is
-            a table with other columns.
+        is_lenient: Transpose images with their channels first.
 
     Raises:
         DataError: A field is missing, or does not hold real numbers.
@@ -80,9 +80,8 @@ def read_arrays(
             raise DataError(what, column=field.name, remedy=f"pass a dict with {names}")
         if field.columns and tuple(getattr(value, "columns", field.columns)) != field.columns:
             what = f"the table must have exactly the columns {', '.join(field.columns)}"
-            if not is_lenient:
-                raise DataError(what, column=field.name, remedy="select them in this order")
-            warn_of_input(spec, f"{what}, but its columns are taken by position")
+            remedy = "select them in this order, or pass its plain values"
+            raise DataError(what, column=field.name, remedy=remedy)
         array = as_samples(value, field.name)
         if array.dtype.kind == "c":
             array = split_complex(array, field)
@@ -152,16 +151,20 @@ def count_field_samples(arrays: Arrays, fields: Sequence[FieldSpec]) -> int:
 
 
 def check_labeled_values(spec: InputSpec, batch: object, fields: Sequence[FieldSpec]) -> None:
-    """Reject xarray's values if their axes have another order, and warn of other units."""
+    """Reject xarray's values if they have other units or coordinates than the training data."""
     if not (given := _select_labeled(batch, fields)):
         return
     units = {name: str(array.attrs.get("units", "")) for name, array in given.items()}
     known = {field.name: field.units or "" for field in fields} | list_units(spec.plan)
-    for text in describe_other_units(units, known, "x", TRAINING_DATA, "the input"):
-        warn_of_input(spec, text)
+    same = (spec.plan or OPEN).same_units
+    try:
+        check_units(units, known, "x", TRAINING_DATA, "the input", same)
+    except DataError as error:
+        remedy = "convert the values; if only the spelling differs, correct attrs['units']"
+        raise error.replace(remedy=remedy) from None
     findings = compare_labeled_grids(spec, given)
     if not (spec.grids or NO_GRIDS).by_position:
-        findings.check_order("x", TRAINING_DATA, "its plain values")
+        findings.check("x", TRAINING_DATA, "its plain values")
     for warning in findings.warnings("x", TRAINING_DATA):
         warn_of_input(spec, warning)
 
@@ -268,12 +271,12 @@ def _read_column(
     """Return the numbers of one given column, or those of each of its categories."""
     if columns[0].name != name:
         categories = [column.name.removeprefix(f"{name}=") for column in columns]
-        flags = _encode_categories(name, values, categories)
+        flags = _encode_categories(spec, name, values, categories)
         return {column.name: flags[..., n] for n, column in enumerate(columns)}
     if values.dtype.kind not in "OSU":
         return {name: values}
     if len(words := (spec.plan or OPEN).column(name).words) == 2:  # for false and true
-        return {name: _encode_categories(name, values, words)[..., 1]}
+        return {name: _encode_categories(spec, name, values, words)[..., 1]}
     try:
         return {name: values.astype(np.float64)}
     except (TypeError, ValueError):
@@ -287,12 +290,20 @@ def _spell(cell: object) -> str:
     return str(int(cell) if isinstance(cell, float) and cell.is_integer() else cell)
 
 
-def _encode_categories(name: str, values: np.ndarray, categories: Sequence[str]) -> np.ndarray:
+def _encode_categories(
+    spec: InputSpec, name: str, values: np.ndarray, categories: Sequence[str]
+) -> np.ndarray:
     """Return one-hot values on a new last axis, which are NaN for a missing value."""
-    cells = np.array(list(map(_spell, values.ravel().tolist())), str).reshape(values.shape)
+    match = match_spelling(categories, (spec.plan or OPEN).column(name).form)
+    spelled = map(_spell, values.ravel().tolist())
+    strings = (text if text in categories else match(text.strip()) for text in spelled)
+    cells = np.array(list(strings), str).reshape(values.shape)
     flags = (cells[..., None] == np.array(categories)).astype(np.float32)
     is_other = ~flags.any(axis=-1)
-    if unknown := sorted(set(cells[is_other].tolist()) - {"", "nan", "None", "<NA>"}):
+    unknown = sorted(set(cells[is_other].tolist()) - {"", "nan", "None", "<NA>"})
+    if unknown and spec.missing:
+        warn_of_input(spec, f"{name!r} has unknown categories, which count as missing values")
+    elif unknown:
         what = (
             f"{name!r} has the category {unknown[0][:80]!r}, which the training data did not have"
         )

@@ -21,13 +21,12 @@ from numpy.typing import NDArray
 
 from mpidl.backend import accumulator
 from mpidl.comm.transport import is_device
-from mpidl.data.schema.column_units import describe_other_units, list_units
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source
 from mpidl.errors import ConfigError, DataError, Reason, with_reason
-from mpidl.log import logger, route_messages
+from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.nn.layers.tiled import Tiled
@@ -152,9 +151,6 @@ class Task(ABC):
         """
         for field in self.spec.features:
             field.check(manifest, where)
-        units = list_units(manifest.plan), list_units(self.spec.plan)
-        for warning in describe_other_units(*units, where, "the training data"):
-            logger.shared_warning(warning)
         with route_messages(None):  # choose_task has logged the notes
             refuse_gaps(manifest, [field.name for field in self.spec.features], where)
         if needs_label:

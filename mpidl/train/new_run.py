@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from mpidl.data.schema.column_units import describe_other_units, list_units
-from mpidl.errors import ConfigError
+from mpidl.data.schema.column_units import check_units, list_units
+from mpidl.errors import ConfigError, DataError
 from mpidl.messages import list_names
 from mpidl.modeling.matching import check_volume
 from mpidl.modeling.prediction import check_pairing
@@ -97,9 +97,12 @@ def _check_module(parts: Parts) -> None:
 def _check_held_out(parts: Parts) -> None:
     trained = list_units(parts.data.train.manifest.plan)
     for split, reader in parts.data.held_out.items():
-        units = list_units(reader.manifest.plan)
-        differences = describe_other_units(units, trained, f"data.{split}", "data.train")
-        for finding in filter(None, (getattr(reader, "overlap", ""), *differences)):
+        finding = getattr(reader, "overlap", "")
+        try:
+            check_units(list_units(reader.manifest.plan), trained, f"data.{split}", "data.train")
+        except DataError as error:
+            finding = finding or error.what
+        if finding:
             raise ConfigError(
                 finding.partition("\n")[0],
                 setting="data.trust_held_out",

@@ -16,18 +16,15 @@ from mpidl.api.inputs.named import as_dataset, as_file, coding_of
 from mpidl.api.inputs.samples import Pair, SampleOptions, read_samples
 from mpidl.comm.context import Context
 from mpidl.data.prepare.matching import fit_to_fields
-from mpidl.data.schema.column_units import is_same_unit
-from mpidl.data.schema.field import Field, Statistics
+from mpidl.data.schema.field import Field, Statistics, check_field_units
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from mpidl.inference.custom.as_trained import compare_units
 from mpidl.inference.inputs.entrance import (
-    NORMALIZED_FOR,
     ModelOpener,
     open_new,
 )
-from mpidl.log import logger, route_messages
+from mpidl.log import route_messages
 from mpidl.modeling.by_name import check_labeled_values
 from mpidl.task import FieldSpec, InputSpec
 
@@ -48,8 +45,7 @@ class TuningReader:
         with context.fail_together("reading x and y"), messages:
             source, coding = self._read_alone(pair, wish, context.alone())
             known = {n: spec for n, f in source.fields.items() if (spec := self._find(n, f))}
-            for warning in compare_units(source.fields, known, "x"):
-                logger.shared_warning(warning)
+            check_field_units(source.fields, known, "x", "the training data")
             return source, coding
 
     def _read_alone(
@@ -131,10 +127,6 @@ def _described_as(field: Field, spec: FieldSpec) -> Field:
     # Without their columns, windows would count as gray images.
     if spec.columns and not field.columns:
         field = structs.replace(field, columns=spec.columns, reference=spec.reference)
-    if not is_same_unit(field.units or "", spec.units or ""):
-        field = structs.replace(
-            field, reference={**(field.reference or {}), NORMALIZED_FOR: spec.units}
-        )
     if field.statistics is None:
         return field
     spec = spec.without_log()

@@ -98,12 +98,13 @@ _FLAGS = (
     "fixed_axes",
     "label_files",
     "skips_unmatched",
+    "keeps_bad_cells",
 )
 _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
 _OF_SAMPLES = (
     *("label", "features", "known", "plan", "real_labels", "missing", "channels", "context", "few"),
-    *("training", "by_position"),
+    *("training", "by_position", "keeps_bad_cells"),
 )
 _OPTION_PLACE = Place(
     origin=lambda key: f"--{key.replace('_', '-')}", remedy="see 'mpidl shard --help'"
@@ -255,7 +256,7 @@ def _open_inputs(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
-        source = _note_undecoded(source, plan)
+        source = _note_undecoded(_with_same_units(source, plan), plan)
         source = _with_warnings(report_joined(source), paths, roles, context)
         if may_be_table and not known:
             source = source.with_notes([_MAY_BE_TABLE])
@@ -310,6 +311,15 @@ def _with_opener(source: Source, results: FileResults | None) -> Source:
     if opener == (source.plan or OPEN).opener:
         return source
     return replace(source, plan=structs.replace(source.plan or OPEN, opener=opener))
+
+
+def _with_same_units(source: Source, plan: ReadingPlan) -> Source:
+    """Spell the units of the fields as --same-unit specifies."""
+    metadata = dict(source.metadata)
+    for name, known in source.metadata.items():
+        if unit := plan.same_units.get(known.get("units") or ""):
+            metadata[name] = {**known, "units": unit}
+    return replace(source, metadata=metadata) if plan.same_units else source
 
 
 def _note_undecoded(source: Source, plan: ReadingPlan) -> Source:

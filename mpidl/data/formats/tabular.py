@@ -151,6 +151,7 @@ class CsvImporter(TableImporter):
         given = LinePlan(*(getattr(options, key) for key in LinePlan.__struct_fields__))
         lines = roles.plan.with_words(ReadingPlan(lines=given)).lines or given
         hints = TextHints(options.header, options.encoding, separator, expected, lines)
+        hints = structs.replace(hints, same_units={**roles.plan.same_units})
         hints = structs.replace(hints, keeps_empty=roles.keeps_empty_rows)
         if roles.known and lines != given:  # the file may be laid out unlike the training data
             inherited = [key for key, value in structs.asdict(given).items() if value is None]

@@ -19,7 +19,7 @@ from mpidl.data.loading.drawing import Strata, apportion
 from mpidl.data.loading.sampler import WINDOWS_HELD, LaneSampler, grown_steps, window_steps
 from mpidl.data.loading.validate import CORRECT_SOURCE
 from mpidl.data.schema.axes import channels_of
-from mpidl.data.schema.column_units import describe_other_units, list_units
+from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.field import Field, Statistics, has_overflowed
 from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.schema.ranges import Indices, overlaps
@@ -27,7 +27,6 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError, DataError
-from mpidl.log import logger
 from mpidl.messages import MessageText, SettingName
 
 if TYPE_CHECKING:
@@ -221,11 +220,12 @@ def open_training(
     readers = align(readers)
     if len(readers) == 1:
         return readers[0]
-    for reader in readers[1:]:
-        units = list_units(reader.manifest.plan), list_units(readers[0].manifest.plan)
-        for warning in describe_other_units(*units, str(reader.folder), str(readers[0].folder)):
-            logger.routed_warning(warning)
     with context.fail_together("mixing the datasets"):
+        units: dict[str, str] = {}
+        for reader in readers:
+            stated = list_units(reader.manifest.plan)
+            check_units(stated, units, str(reader.folder), "an earlier dataset")
+            units = stated | units
         return Mixture(readers)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, check_field_units
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, label_kind, training_options
 from mpidl.data.sources.samples import with_variable_axes
@@ -48,8 +48,9 @@ def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
     """Return the source with the dtypes and class indices of the dataset `earlier`.
 
     Raises:
-        DataError: The source has a class that `earlier` lacks.
+        DataError: The source has other units, or a class that `earlier` lacks.
     """
+    check_field_units(source.fields, earlier.fields, where, "the dataset of --like")
     return fit_to_fields(source, earlier.fields, where)
 
 

@@ -32,7 +32,7 @@ from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.grids.aligning import (
     align_source,
-    report_step,
+    check_step,
 )
 from mpidl.data.sources.layout.row_ids import require_same_ids
 from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
@@ -206,7 +206,7 @@ class _Planner:
             return source
         grids = find_grids(find_earlier(like), self._earlier).fields
         steps = self.as_steps(source)
-        aligns = bool(self._earlier.grids)  # a dataset without grids gives only warnings
+        aligns = bool(self._earlier.grids)
         picks = self._choice.plan.picks
         scalars = (field for field in self._earlier.fields.values() if not field.shape)
         classes = next((field.classes for field in scalars if field.role == "label"), None)
@@ -274,11 +274,9 @@ class _Planner:
             source, windows, self.where, labels=labels, selected=choice.rows, is_kept=is_kept
         )
         source = cut.with_notes(warn_of_windows(self.as_steps(source), cut, choice.split))
-        if (earlier := self._earlier) is None or self._by_position:
-            return source
-        return report_step(
-            source, earlier.grids or None, earlier.plan, self.where, str(choice.like)
-        )
+        if (earlier := self._earlier) is not None and not self._by_position:
+            check_step(source, earlier.grids, earlier.plan, self.where, str(choice.like))
+        return source
 
     def _note_unused(self, source: Source) -> list[str]:
         """Return a note for each option without an effect, and on a guessed time axis."""

@@ -1,61 +1,57 @@
-"""Compares the units of table columns between files, datasets and models."""
+"""Compares the units of columns and fields between files, datasets and models."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from unicodedata import normalize
 
-from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.schema.plan_options import SCALED
-from mpidl.log import WarningText
+from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.schema.plan_options import SCALED, write_option
+from mpidl.data.schema.unit_spellings import is_same_unit
+from mpidl.errors import DataError
+from mpidl.messages import MessageText, Phrase
 
-MAX_SHOWN = 3  # columns in a warning
-
-
-def normalize_spelling(text: str) -> str:
-    """Normalize case, spaces, underscores and a leading "%", which may be a comment prefix."""
-    return re.sub(r"[\s_]+", " ", normalize("NFC", text)).strip().casefold().removeprefix("%")
-
-
-def is_same_unit(unit: str, other: str) -> bool:
-    """Return whether two units are spelled the same, or either is unknown."""
-    is_garbled = "\ufffd" in unit + other  # mpidl 0.2 stored Windows-1252 units like this
-    if not unit or other in ("", SCALED) or is_garbled:
-        return True
-    return normalize_spelling(unit) == normalize_spelling(other)
+MAX_SHOWN = 3  # columns in an error
+Units = Mapping[str, str]  # by column or field
 
 
 def list_units(plan: ReadingPlan | None) -> dict[str, str]:
     """Return the unit of each feature and label column that has one."""
-    columns = plan.columns if plan else {}
+    plan = plan or OPEN
     return {
-        name: column.unit
-        for name, column in columns.items()
+        name: plan.same_units.get(column.unit, column.unit)
+        for name, column in plan.columns.items()
         if column.unit and column.unit != SCALED and column.role != "other"
     }
 
 
-def describe_other_units(
-    units: Mapping[str, str],
-    known: Mapping[str, str],
+def check_units(
+    units: Units,
+    known: Units,
     where: str,
     origin: str,
     kind: str = "column",
-) -> tuple[WarningText, ...]:
-    """Return a warning if columns have other `units` in `where` than the `known` ones in `origin`.
+    same: Mapping[str, str] = OPEN.same_units,
+) -> None:
+    """Raise DataError if the `units` in `where` are not the `known` ones of `origin`.
 
-    It is no error, because two spellings may mean the same unit.
+    Args:
+        same: The values of --same-unit.
     """
-    differences = [
-        f"{kind} {name!r} is in {unit!r} in {where}, but in {known[name]!r} in {origin}"
-        for name, unit in units.items()
-        if not is_same_unit(unit, known.get(name, ""))
-    ]
+    differences = {}
+    for name, unit in units.items():
+        expected = known.get(name, "")
+        if not is_same_unit(same.get(unit, unit), same.get(expected, expected)):
+            differences[name] = unit, same.get(expected, expected)
     if not differences:
-        return ()
-    text = "; ".join(differences[:MAX_SHOWN])
+        return
+    what = "; ".join(
+        f"{kind} {name!r} is in {units[name]!r} in {where}, but in {known[name]!r} in {origin}"
+        for name in [*differences][:MAX_SHOWN]
+    )
     if len(differences) > MAX_SHOWN:
-        text += f"; {len(differences) - MAX_SHOWN} further {kind}(s) differ too"
-    remedy = "unless only the spelling differs, convert them in the file"
-    return (WarningText(f"{text}. The numbers are not converted\n  what to do: {remedy}"),)
+        what += f"; {len(differences) - MAX_SHOWN} more differ too"
+    pairs = dict.fromkeys(differences.values())
+    options = " ".join(write_option("--same-unit", *pair) for pair in pairs)
+    confirm = Phrase("same_unit", f"add {options} to the command that reads the raw files")
+    remedy = MessageText("convert the values; if only the spelling differs, ", confirm)
+    raise DataError(what, file=where, where="", column=next(iter(differences)), remedy=remedy)

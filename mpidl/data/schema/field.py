@@ -19,12 +19,13 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
+from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
-from mpidl.data.schema.projection import OF_PROJECTION, warn_of_projection
+from mpidl.data.schema.projection import OF_PROJECTION
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
@@ -94,6 +95,14 @@ def _brief(value: float | str) -> float | str:
     return f"{value[:100]}... (SHA-256 {hashlib.sha256(value.encode()).hexdigest()[:32]})"
 
 
+def check_field_units(
+    fields: Mapping[str, FieldMeaning], known: Mapping[str, FieldMeaning], where: str, origin: str
+) -> None:
+    """Raise a `DataError` if `fields` have other units than the `known` ones of `origin`."""
+    units, expected = ({n: f.units or "" for n, f in each.items()} for each in (fields, known))
+    check_units(units, expected, where, origin, "the field")
+
+
 def refuse_other(
     name: str, here: FieldMeaning, there: FieldMeaning, where: str, origin: str
 ) -> None:
@@ -103,14 +112,13 @@ def refuse_other(
         here: The field in the dataset to check, whose path is `where`.
         there: The same field in the dataset to compare with, whose name is `origin`.
     """
+    check_field_units({name: here}, {name: there}, where, origin)
     ours, theirs = _attributes(here), _attributes(there)
     for key in (ours.keys() & theirs.keys()) - {"tiff", *DIALECT}:  # these only select the decoder
-        if ours[key] != theirs[key] and key.endswith(OF_PROJECTION):
-            warn_of_projection(key, ours[key], theirs[key], where, origin)
-        elif ours[key] != theirs[key]:
+        if ours[key] != theirs[key]:
             raise DataError(
-                f"the attribute {key} of {name!r} must match, but is {ours[key]!r} here and "
-                f"{theirs[key]!r} in {origin}",
+                f"the attribute {key.removesuffix(OF_PROJECTION)} of {name!r} must match, but is "
+                f"{ours[key]!r} here and {theirs[key]!r} in {origin}",
                 file=where,
                 column=name,
                 remedy=REMEDIES.get(key, CONVERT),
@@ -126,8 +134,7 @@ def refuse_other(
 
 
 def _attributes(field: FieldMeaning) -> dict[str, Any]:
-    units = {"units": " ".join(field.units.split())} if field.units else {}
-    return units if field.reference is None else {**units, **UNPACKED, **field.reference}
+    return {} if field.reference is None else {**UNPACKED, **field.reference}
 
 
 MAX_CLASSES = 1 << 20

@@ -6,6 +6,7 @@ A grid describes the last axes of a sample, so that a sliding window has the gri
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Annotated, Any, Literal
@@ -21,6 +22,12 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray
 
 MAX_COORDINATE = 1 << 24  # values; a larger coordinate is neither stored nor aligned
+# The names that mean space even in a field without a channel axis
+DIRECTIONS = re.compile(r"n?[zrsk]|z[cfq]|radius|rho|theta|phi|xi|eta|zeta|position|distance")
+STAGGERED = re.compile(
+    r"([xyzr]|lon|lat|theta|phi|[ijk](?=_|$))"
+    r"(_?([cefghlmnpqstuvw]|p1|(face|edge|node|cell|center|centre)s?|stag(gered)?|half|mid))?"
+)
 AxisNumber = Annotated[int, Meta(ge=0, le=32)]
 Picks = tuple[tuple[AxisNumber, IntSequence], ...]
 
@@ -60,6 +67,13 @@ class GridAxis(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def title(self) -> str:
         return self.picked_as or self.name
+
+    @property
+    def is_direction(self) -> bool:
+        """Whether it runs through space, unlike an axis of levels, bands or stations."""
+        name = self.name.lower()
+        has_usual_name = bool(DIRECTIONS.fullmatch(name) or STAGGERED.fullmatch(name))
+        return self.meaning in ("y", "x") or (self.meaning == "other" and has_usual_name)
 
 
 class GridAlignment(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, combinations
 from typing import Any
 
@@ -159,6 +159,7 @@ class GridComparison:
         different: The coordinates with other values.
         equal: The names of the expected coordinates that the aligned grid has too.
         permuted: The keys of `different` whose values differ only in their order.
+        regions: The keys of `different` that a model can follow, such as another region of a map.
     """
 
     alignment: GridAlignment = field(default_factory=GridAlignment)
@@ -166,12 +167,14 @@ class GridComparison:
     different: Sides = field(default_factory=dict)
     equal: set[str] = field(default_factory=set)
     permuted: set[str] = field(default_factory=set)
+    regions: set[str] = field(default_factory=set)
 
     def include(self, other: GridComparison) -> None:
         """Add the findings of another field, so that a common axis is reported once."""
         self.reordered = other.reordered | self.reordered
         self.different = other.different | self.different
         self.permuted |= other.permuted
+        self.regions |= other.regions
 
     @property
     def misordered(self) -> Sides:
@@ -191,14 +194,28 @@ class GridComparison:
                 file=here,
                 where=here,
                 setting=ALIGNED_AXES,
+                option=BY_POSITION,
                 remedy=f"give the data the order of {there}, or use {option} if the order does not "
                 "matter. An axis is aligned only if all fields have its coordinate, and if no "
                 "integer field or class may refer to its positions; if none does, train with the "
                 f"axis in {ALIGNED_AXES}",
             )
 
+    def check(self, here: str, there: str, option: str = BY_POSITION) -> None:
+        """Raise DataError for another order, and for other levels, stations or time steps."""
+        self.check_order(here, there, option)
+        if sides := {n: each for n, each in self.different.items() if n not in self.regions}:
+            raise DataError(
+                f"the data differ in {describe_sides(sides, here, there)}",
+                file=here,
+                where=here,
+                option=BY_POSITION,
+                remedy=f"select or resample the data to match {there}; if the difference is "
+                f"intended, use {option}",
+            )
+
     def warnings(self, here: str, there: str, option: str = BY_POSITION) -> list[str]:
-        """Return a warning on what is aligned, and one on what differs."""
+        """Return a note on what is aligned, and a warning on what differs."""
         texts = []
         if self.reordered:
             sides = describe_sides(self.reordered, here, there)
@@ -212,8 +229,8 @@ class GridComparison:
                     "An axis is aligned only if all fields have its coordinate, and if no integer "
                     "field or class may refer to its positions"
                 )
-            texts.append(text)
-        return [WarningText(text) for text in texts]
+            texts.append(WarningText(text))
+        return texts
 
 
 def describe_sides(sides: Sides, here: str, there: str) -> str:
@@ -352,7 +369,25 @@ def _compare_coordinates(
         result.different[repr(name)] = _show_sides(actual.array(name), expected.array(other))
         if is_equal(name, possible) or _is_permutation(actual, name, expected.coordinates[other]):
             result.permuted.add(repr(name))
+        elif _is_region(name, actual, expected):
+            result.regions.add(repr(name))
     return positions
+
+
+def _is_region(name: str, actual: FieldGrid, expected: FieldGrid) -> bool:
+    """Return whether other values of a coordinate leave the meaning of each position intact."""
+    coordinate = actual.coordinates[name]
+    if len(coordinate.axes) != 1:  # a scalar level, or the positions of a curvilinear grid
+        return bool(coordinate.axes)
+    (number,) = coordinate.axes
+    axis = actual.axes[number]
+    own = actual.along(number)
+    if own and own is not coordinate and not is_numbering(own):
+        return True  # such as the elevation of stations that have names
+    if own is coordinate and is_numbering(own) and is_numbering(expected.along(number)):
+        return True
+    is_resized = axis.size != expected.shape[number]  # only a model of any points accepts that
+    return axis.is_direction or (is_resized and axis.meaning != "channel")
 
 
 def _is_permutation(grid: FieldGrid, name: str, expected: GridCoordinate) -> bool:
@@ -423,7 +458,7 @@ class JoinedGrid(msgspec.Struct):
         findings: By axis, the first place at which it is aligned; under "", the first difference.
         fixed: The meanings of the axes whose positions stay.
         unaligned: By the name of a coordinate, the first place that keeps it in another order
-            than `first`, and the differences there.
+            than `first` or has other levels or stations, and the differences there.
     """
 
     first: FieldGrid
@@ -460,10 +495,10 @@ class JoinedGrid(msgspec.Struct):
         for name, sides in result.reordered.items():
             self.findings.setdefault(name, (where, GridComparison(reordered={name: sides})))
         if result.different and not (is_ragged or self.by_position):
-            difference = GridComparison(different=result.different, permuted=result.permuted)
+            difference = replace(result, alignment=GridAlignment(), reordered={}, equal=set())
             self.findings.setdefault("", (where, difference))
             for name in first.coordinates:
-                if repr(name) in result.permuted:
+                if repr(name) in result.different.keys() - result.regions:
                     self.unaligned.setdefault(name, (where, difference))
         return result
 

@@ -201,6 +201,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             calendar has 30.44 days. Only a migration sets it, for data that were read like this.
         opener: The function that has read the files; None if they were read directly.
         from_xarray: Whether `fit` has read an `xarray.Dataset` by the names of its axes.
+        same_units: The values of --same-unit, from a file's spelling to the expected one.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -218,6 +219,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     undecoded: bool = msgspec.field(default=False, name=UNDECODED_KEY)
     opener: OpenerPlan | None = None
     from_xarray: bool = False
+    same_units: Mapping[Text, Text] = {}
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -259,6 +261,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             self.undecoded or specified.undecoded,
             specified.opener or self.opener,
             self.from_xarray or specified.from_xarray,
+            {**self.same_units, **specified.same_units},
         )
 
 

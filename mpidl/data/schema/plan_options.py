@@ -216,6 +216,17 @@ def read_words(
     return plan.with_words(ReadingPlan(dict(map(_parse_time_format, time_formats))))
 
 
+def read_same_units(texts: Sequence[str]) -> ReadingPlan:
+    """Return the plan that the values of --same-unit specify."""
+    units = {}
+    for text in texts:
+        unit, expected = _split_assignment(text)
+        if not expected or len(text) > 1000:
+            raise _option_error("--same-unit", text, "write UNIT=EXPECTED, as in mb=hPa")
+        units[unit] = expected
+    return ReadingPlan(same_units=units)
+
+
 def _parse_time_format(text: str) -> tuple[str, ColumnPlan]:
     name, form = _split_assignment(text)
     if form == "excel":

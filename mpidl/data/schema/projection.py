@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 
 import numpy as np
-
-from mpidl.log import logger
 
 OF_GRID = " of the grid"  # ends the key of a string or a single number
 OF_PROJECTION = " of the projection"  # ends the key of several numbers, which are stored as text
@@ -38,12 +35,3 @@ def read_grid_mapping(reference: Mapping[str, float | str]) -> GridMapping:
             except ValueError:
                 return {}
     return mapping
-
-
-@lru_cache(16)  # several fields and checks find the same difference
-def warn_of_projection(key: str, here: str, there: str, where: str, origin: str) -> None:
-    """Warn that a parameter of the map projection differs."""
-    logger.shared_warning(
-        f"{where} has another map projection: {key.removesuffix(OF_PROJECTION)} is ({here}), "
-        f"but ({there}) in {origin}; unless that is intended, regrid the data"
-    )

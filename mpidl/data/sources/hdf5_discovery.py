@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
 from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
-from mpidl.data.schema.projection import OF_PROJECTION, warn_of_projection
+from mpidl.data.schema.projection import OF_PROJECTION
 from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
 from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import (
@@ -431,7 +432,9 @@ def field_names(paths: Collection[str]) -> list[str]:
     ]
 
 
-def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str] = ()) -> None:
+def check_alike(
+    files: Sequence[ExaminedFile], unpacked: Collection[str], same_units: Mapping[str, str]
+) -> None:
     """Raise a `DataError` if a file is given twice or its fields differ from the first file's.
 
     Args:
@@ -461,6 +464,10 @@ def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str] = ()) -
                     ),
                 )
             ignored = {*UNPACKED, "missing values"} if name in unpacked else set()
+            if ours.units and other.units:
+                places = str(file.path), str(first.path)
+                check_units({name: other.units}, {name: ours.units}, *places, "array", same_units)
+                ignored.add("units")
             _check_meaning(name, ours, other, (first.path, file.path), ignored)
 
 
@@ -474,12 +481,10 @@ def _check_meaning(
     """Check that a variable has the same units, grid, scale and offset as in the first file."""
     for key in {**ours.stands_for, **other.stands_for}:
         here, there = other.stands_for.get(key), ours.stands_for.get(key)
-        if here != there and key.endswith(OF_PROJECTION):
-            warn_of_projection(key, str(here), str(there), str(paths[1]), str(paths[0]))
-        elif here != there and key not in ignored:
+        if here != there and key not in ignored:
             raise DataError(
-                f"the attribute {key} of {name!r} is {here!r:.80} here, but {there!r:.80} in "
-                f"{paths[0]}",
+                f"the attribute {key.removesuffix(OF_PROJECTION)} of {name!r} is {here!r:.80} "
+                f"here, but {there!r:.80} in {paths[0]}",
                 file=paths[1],
                 column=name,
                 remedy=or_opener(

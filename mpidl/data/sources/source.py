@@ -82,6 +82,8 @@ class Roles:
         only_labels: Whether the features come from other files.
         label_files: The tables whose rows hold the labels of the input tables.
         skips_unmatched: Leave out the inputs and the labels whose keys have no partner.
+        keeps_bad_cells: Read a table's unusable cells as NaN or infinity, for a caller that omits
+            their samples.
         keeps_empty_rows: Whether a row of empty cells in a text table is a row.
         split_by: The column that decides the split, on which the caller adds its own note.
     """
@@ -107,6 +109,7 @@ class Roles:
     label_files: tuple[Path, ...] = ()
     skips_unmatched: bool = False
     keeps_empty_rows: bool = False
+    keeps_bad_cells: bool = False
 
     @property
     def label(self) -> str | None:
@@ -281,11 +284,15 @@ class Source:
             return known.get("role", "other")
         return known.get("role") or infer_role(name, array, self.label)
 
-    def _find_infinite_cell(self, name: str, rejected: NDArray[Any]) -> DataError | None:
-        """Return an error with a table's line and column, if a field's values are infinite."""
-        if self.places and self.places.find_infinity and np.isinf(rejected).any():
-            return self.places.find_infinity(name)
-        return None
+    def _find_bad_cell(self, name: str, index: int) -> DataError | None:
+        """Return an error with a table's line and column, if a sample has an unusable cell."""
+        if not (self.places and self.places.find_bad_cell):
+            return None
+        rows = np.array([self.number(index)])
+        if self.cut is not None and (windows := self.places.windows):
+            first = int(self.cut.firsts[index])
+            rows = windows.numbers[first : first + self.cut.span]
+        return self.places.find_bad_cell(name, rows.tolist())
 
     def number(self, index: int) -> int:
         """Return the index that sample `index` of this subset has in the original files."""

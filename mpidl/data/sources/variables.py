@@ -15,6 +15,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
+from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
 from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
@@ -351,6 +352,11 @@ def check_variables(
         is_scaled = any(chosen.packing(each, name).is_scaled for each in (baseline, other))
         if is_scaled and "float" in wanted["dtype"] and "float" in actual["dtype"]:
             actual["dtype"] = wanted["dtype"]  # they are read in the wider one
+        units, known = (str(each[name].attrs.get("units", "")) for each in (other, baseline))
+        if units and known:
+            same = chosen.specified.same_units
+            check_units({name: units}, {name: known}, str(path), str(first), "variable", same)
+            actual["attribute 'units'"] = wanted["attribute 'units'"]
         for key in sorted({*wanted, *actual}):
             if wanted.get(key) != actual.get(key):
                 raise DataError(

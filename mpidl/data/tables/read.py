@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,7 +15,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.data.schema.column_units import describe_other_units, list_units
+from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import SeriesPlan
@@ -40,10 +41,17 @@ from mpidl.data.tables.columns.dates import (
     prefer_year_first,
     swap,
 )
-from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
+from mpidl.data.tables.columns.encoding import UNKNOWN, Columns, Encoder, label_candidates, spell
 from mpidl.data.tables.columns.kinds import is_doubtful_date
-from mpidl.data.tables.columns.layout import Planner, TableLayout, group_notes, not_a_time
+from mpidl.data.tables.columns.layout import (
+    Planner,
+    TableLayout,
+    group_notes,
+    list_unknown,
+    not_a_time,
+)
 from mpidl.data.tables.columns.names import match_names
+from mpidl.data.tables.columns.profile import TIMES, Profile
 from mpidl.data.tables.columns.summaries import SUBTOTAL, find_subtotal
 from mpidl.data.tables.scan import (
     WantedColumn,
@@ -64,7 +72,8 @@ from mpidl.data.tables.stored import (
     lists_to_ragged,
     unusable_type,
 )
-from mpidl.errors import DataError
+from mpidl.errors import DataError, Reason, with_reason
+from mpidl.messages import list_names
 
 _KNOWN = (is_array, is_number_type, is_text, arrow.types.is_temporal, arrow.types.is_null)
 CELLS = 1 << 20  # cells of a text table that are reread at a time to compare keys exactly
@@ -83,7 +92,8 @@ class Table(NamedTuple):
         """Return the encoder of a column."""
         plan = layout.columns[name]
         gaps = (*self.roles.plan.missing, *plan.missing)
-        return Encoder(name, self.where, plan, gaps, plan.role != "feature")
+        keeps_bad_cells = self.roles.keeps_bad_cells and plan.kind == "number"
+        return Encoder(name, self.where, plan, gaps, plan.role != "feature", keeps_bad_cells)
 
 
 def read_table(file: TableFile, roles: Roles, where: str, context: Context | None = None) -> Source:
@@ -112,6 +122,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
     with together(context, "planning the columns"):
         if not whole.rows:
             raise DataError("has no rows", file=where, remedy="check the file")
+        _check_trained_units(table, whole.profiles)
         planner = Planner(file.names, whole.profiles, choice, roles, where, marks, file.units)
         layout = _settle_dates(table, planner, planner.plan(arrays))
     keys = _keys(table, layout, kept)
@@ -123,11 +134,49 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
             if "total" in profile.first and not choice.of(name).kind:
                 _reject_subtotals(table, layout, name, columns)
         layout = _without_counters(table, planner, layout, whole.rows, columns)
+        _check_categories(table, planner, layout, whole.rows, columns)
     if layout.key and layout.fields.number and len(widths := set(map(len, keys))) == 1:
         form = "0" * widths.pop()  # restores the leading zeros of a dataset's integer ids
         layout.columns[layout.key] = structs.replace(layout.columns[layout.key], form=form)
     sizes = {name: column.sizes for name, column in ragged.items()}
     return replace(_source(table, layout, whole.rows, columns), keys=keys, sizes=sizes)
+
+
+def _check_trained_units(table: Table, profiles: Mapping[str, Profile]) -> None:
+    """Compare the units of the header and of cells such as "5 km" with those of the plan."""
+    plan = table.roles.plan
+    units = dict(table.file.units)
+    for name, profile in profiles.items():
+        written = sorted(profile.units - {""})
+        if len(written) == 1 and not written[0].startswith(TIMES):
+            units[name] = written[0]
+        elif written:  # with multipliers, as in $5K, the plan has the unit of the cells too
+            units.pop(name, None)
+    check_units(units, list_units(plan), table.where, "the training data", same=plan.same_units)
+
+
+def _check_categories(
+    table: Table, planner: Planner, layout: TableLayout, rows: int, columns: Columns
+) -> None:
+    """Reject a category that the training data lack, unless it may count as a missing value."""
+    roles = table.roles
+    if roles.keeps_bad_cells or (roles.missing and not roles.defers_gaps):
+        return
+    for name, words, _ in layout.fields.slots:
+        profile = planner.profiles[name]
+        is_doubtful = not profile.strings or list_unknown(profile, layout.columns[name])
+        if words and name in planner.choice.learned and is_doubtful:
+            for row in np.flatnonzero(columns([name], 0, rows)[name] == UNKNOWN)[:1].tolist():
+                cell = table.file.whole().place(row), read_strings(table.file, name)[row]
+                raise _unknown_category(cell, name, words, table.where)
+
+
+def _unknown_category(
+    cell: tuple[str, str], name: str, words: Sequence[str], where: str
+) -> DataError:
+    what = "a category that the training data did not have"
+    error = cell_error(cell, name, where, what, f"use one of {list_names(words, 20)}")
+    return with_reason(Reason.BAD_SAMPLE, error)
 
 
 def _without_counters(
@@ -328,14 +377,12 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
     if fields.labels:
         several = fields.labels if len(fields.labels) > 1 else ()
         known["label"] = {"role": "label", "columns": several, "class_names": layout.class_names}
-    known_units = list_units(roles.plan)
-    warnings = describe_other_units(table.file.units, known_units, table.where, "the training data")
     return Source(
         rows,
         read,
         known,
         candidates=candidates,
-        notes=(*table.file.notes, *layout.notes, *warnings),
+        notes=(*table.file.notes, *layout.notes),
         column=column,
         values=_exact_values(table, layout, rows, columns),
         places=_describe_places(table, layout, rows, columns),
@@ -361,12 +408,18 @@ def _describe_places(
             return columns([name], 0, rows)[name]
         return read_strings(table.file, name)
 
-    def find_infinity(field: str) -> DataError | None:
-        for name in layout.fields.only(field).names if field == "features" else ():
-            for row in np.flatnonzero(np.isinf(columns([name], 0, rows)[name]))[:1].tolist():
+    def find_bad_cell(field: str, among: list[int]) -> DataError | None:
+        names = [name for name in layout.fields.only(field).names if name not in layout.arrays]
+        for row, name in product(among, names if field in ("features", "label") else ()):
+            value = columns([name], row, row + 1)[name][0]
+            is_code = value.dtype.kind == "i"
+            is_gap = value < 0 if is_code else np.isnan(value)
+            if np.isinf(value) or (is_gap and not table.roles.missing):
                 cell = table.file.whole().place(row), str(column(name)[row])
-                what = "which is infinite in float32"
-                error = cell_error(cell, name, table.where, what, "correct or empty that cell")
+                what = "which is a missing value" if is_gap else "which is no finite float32 number"
+                error = cell_error(cell, name, table.where, what, "correct that cell")
+                if is_code and value == UNKNOWN:
+                    error = _unknown_category(cell, name, layout.columns[name].words, table.where)
                 return error.replace(column=field)  # as for other sources
         return None
 
@@ -374,7 +427,7 @@ def _describe_places(
     ids = tuple(name for name, plan in layout.columns.items() if plan.kind == "id")
     blocks = SampleBlocks.of([""] * len(lengths), lengths)
     return SourcePlaces(
-        blocks, column=column, ids=ids, find_infinity=find_infinity, columns=table.file.names
+        blocks, column=column, ids=ids, find_bad_cell=find_bad_cell, columns=table.file.names
     )
 
 

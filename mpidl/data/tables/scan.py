@@ -231,7 +231,7 @@ def _encode_short(
     groups: dict[Any, list[str]] = {}
     for name, batches in kept.items():
         if 0 < sum(map(len, batches)) <= SAMPLE and len({cells.type.id for cells in batches}) == 1:
-            _, _, plan, gaps, is_label = encoders[name]
+            _, _, plan, gaps, is_label, _ = encoders[name]
             key = plan.kind, plan.form, plan.unit, plan.words, gaps, is_label, batches[0].type.id
             groups.setdefault(key, []).append(name)
     parts: dict[str, list[NDArray[Any]]] = {}

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as arrow
 import pyarrow.compute as compute
 
-from mpidl.data.schema.column_units import describe_other_units
+from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import LABEL_NAMES, SHOWN_FILES, Roles, name_files
@@ -70,7 +70,8 @@ class UnitedTable(HeldTable):
             renames = match_names(file.names, known, roles.plan.names)
             view = file.renamed([renames.get(name, name) for name in file.names])
             notes += file.notes
-            notes += describe_other_units(view.units, self.units, path.name, "an earlier file")
+            same = roles.plan.same_units
+            check_units(view.units, self.units, path.name, "an earlier file", same=same)
             self.units = {**view.units, **self.units}
             tables.append(read_columns(view, roles, str(path), view.names, is_paired=is_paired))
         if key := _shared_key(tables):

@@ -12,8 +12,7 @@ from mpidl.data.formats import choose_importers
 from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.prepare.recall import Options, open_for_step
-from mpidl.data.schema.column_units import describe_other_units
-from mpidl.data.schema.field import Field, FieldMeaning, refuse_other
+from mpidl.data.schema.field import Field, check_field_units, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import TRAINING_DATA
 from mpidl.data.schema.missing import replace_missing
@@ -90,7 +89,7 @@ def open_step_arrays(
             source = align_with_model(source, spec.grids or None, spec.plan, where, aligns=aligns)
         if not trained:
             return source
-        source = source.with_notes(compare_units(source.fields, trained.fields, where))
+        check_field_units(source.fields, trained.fields, where, TRAINING_DATA)
         return _match_arrays(source, trained, where)
 
 
@@ -122,14 +121,6 @@ def _match_arrays(source: Source, trained: StepData, where: str) -> Source:
     if classes := {n: f for n, f in common.items() if f.class_names and n not in unknown}:
         source = fit_to_fields(source, classes, where)
     return _impute(source, common)
-
-
-def compare_units(
-    fields: Mapping[str, FieldMeaning], trained: Mapping[str, FieldMeaning], where: str
-) -> tuple[str, ...]:
-    """Return a warning for the fields that have other units than in training."""
-    units, known = ({name: f.units or "" for name, f in each.items()} for each in (fields, trained))
-    return describe_other_units(units, known, where, TRAINING_DATA, "the field")
 
 
 def _check_input(source: Source, name: str, trained: Field, where: str) -> None:

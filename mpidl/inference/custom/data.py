@@ -16,18 +16,18 @@ from mpidl.data.admission import open_signed
 from mpidl.data.aligned import align_reader
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.prepare.fields import infer_fields
+from mpidl.data.schema.column_units import check_units, list_units
+from mpidl.data.schema.field import check_field_units
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA
 from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
-from mpidl.inference.custom.as_trained import compare_units
 from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.inputs.samples import is_dataset
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
 from mpidl.modeling.custom.batches import BatchSource, select_fields
 from mpidl.modeling.custom.evaluate import EvaluationPlan, evaluate_steps
 from mpidl.modeling.datasets import open_collate
@@ -71,12 +71,13 @@ def open_batches(
                 )
             if not choice.is_custom:
                 select_fields(config.data, reader, name, needs_label=scored)
+            if trained and not choice.is_custom:
+                check_field_units(reader.fields, trained.fields, name, TRAINING_DATA)
+                units = list_units(reader.manifest.plan), list_units(trained.plan)
+                check_units(*units, name, TRAINING_DATA)
             if not len(reader):
                 raise DataError("has no samples", file=name, remedy="give other data")
             source = BatchSource(config, reader, trained)
-        if trained and not choice.is_custom and context.is_root:
-            for warning in compare_units(reader.fields, trained.fields, name):
-                logger.warning(warning)
         yield source
 
 

@@ -35,8 +35,6 @@ from mpidl.storage import SealFor, current_operation
 from mpidl.task import TASKS, InputSpec, Task
 from mpidl.task.spec import CUSTOM
 
-NORMALIZED_FOR = "normalized_for"  # in `reference`, if a run has fine-tuned on other units
-
 
 class ModelOpener:
     """The function of --open for one model: the user's choice, or else the remembered function."""
@@ -147,7 +145,7 @@ def open_new(
             )
             resources.enter_context(closing(samples))
             opened = NewInput(samples, samples.source if isinstance(samples, RawSamples) else None)
-            notes = [*(opened.source.notes if opened.source else ()), *_note_normalization(spec)]
+            notes = list(opened.source.notes if opened.source else ())
         for note in notes if context is None or context.is_root else ():
             is_shared = context is None and isinstance(note, WarningText)
             (logger.shared_warning if is_shared else logger.notice)(note)
@@ -160,15 +158,6 @@ def _holds_trained_kind(paths: Sequence[Path], spec: InputSpec, options: Mapping
     if trained.is_table:
         return holds_table(paths, trained, options)
     return trained.has_images and paths[0].is_dir()
-
-
-def _note_normalization(spec: InputSpec) -> Iterator[str]:
-    for field in spec.features:
-        if units := (field.reference or {}).get(NORMALIZED_FOR):
-            yield (
-                f"the model was fine-tuned on {field.name!r} in {field.units}, although its "
-                f"normalization is for {units}"
-            )
 
 
 def watch_ranges(predictor: Predictor, context: Context) -> RangeWatch | None:

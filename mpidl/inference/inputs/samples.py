@@ -19,6 +19,7 @@ from mpidl.data.aligned import align_manifest, align_reader
 from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.axes import PAST
+from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
 from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA, is_unnamed
@@ -27,7 +28,7 @@ from mpidl.data.schema.manifest import load_manifest, new_manifest, require_dens
 from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
-from mpidl.data.sources.grids.aligning import align_with_model, describe_grids
+from mpidl.data.sources.grids.aligning import align_with_model, check_planned_step, describe_grids
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
@@ -326,9 +327,9 @@ class RawSamples:
         self, bad: NDArray[np.bool_], name: str, array: NDArray[Any], low: int, rule: str
     ) -> None:
         if bad.any():
-            if in_table := self.source._find_infinite_cell(name, array[bad]):
-                raise in_table
             place = np.unravel_index(int(bad.argmax()), bad.shape)
+            if in_table := self.source._find_bad_cell(self._names[name], low + int(place[0])):
+                raise with_reason(Reason.BAD_SAMPLE, in_table)
             number = self.source.number(low + int(place[0]))
             error = DataError(
                 f"sample {number} has {name!r} = {array[place]}, but values {rule}",
@@ -526,6 +527,9 @@ def open_samples(
                 shapes = {f.name: f.shape for f in (*spec.features, *spec.target.fields)}
                 manifest = replace(manifest, fields=with_shapes(manifest.fields, shapes))
             task.check(manifest, where, needs_label=scored)
+            check_units(list_units(manifest.plan), list_units(spec.plan), where, TRAINING_DATA)
+            if not (options or {}).get("by_position"):
+                check_planned_step(manifest.plan, spec.plan, where)
             names = [field.name for field in spec.features]
             if scored:
                 names = [*spec.field_names, *task.extra_fields]

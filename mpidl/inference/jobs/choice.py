@@ -22,6 +22,7 @@ from mpidl.data.prepare.recall import open_plainly, with_other_arrays
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRIDS
+from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.manifest import STATE, load_manifest
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.grids.aligning import align_others
@@ -36,7 +37,7 @@ from mpidl.data.storage.described.origins_file import (
 )
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.errors import ConfigError, DataError, MpidlError, Reason, find_reason
 from mpidl.files import reading
 from mpidl.inference.custom.as_trained import holds_table, recall_array_options
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
@@ -64,10 +65,6 @@ from mpidl.task.spec import StepData
 
 PREPARING = "preparing the prediction"
 _OF_DATASETS = {"tokenizer", "by_position"}  # the reading options that apply to them too
-_BY_POSITION = (
-    "the columns cannot be matched with a training table, so they are taken by position; to match "
-    "them by name, use the dataset of: mpidl shard FILE --like TRAINING_DATASET"
-)
 
 
 @dataclass(frozen=True)
@@ -182,8 +179,7 @@ class WorkChooser:
             samples = DatasetSamples(config, task, choice, context, scored=scored)
             digest = resources.enter_context(closing(samples)).reader.digest
         else:
-            opening = open_new(predictor, paths, context, options, scored=scored, function=False)
-            samples = cast(SampleSource, resources.enter_context(opening).samples)
+            samples = self._open_samples(paths, options, resources)
         with context.fail_together(PREPARING):
             digest = digest or identify_samples(paths, options)
             details = digest, self._outputs, self._loss, choice.name
@@ -201,6 +197,24 @@ class WorkChooser:
         elif options.keys() - _OF_DATASETS and context.is_root:
             logger.notice(f"the options for raw files have no effect on the dataset {choice.name}")
         return work
+
+    def _open_samples(
+        self, paths: Sequence[Path], options: Mapping[str, Any], resources: ExitStack
+    ) -> SampleSource:
+        """Open the input of a built-in task. With --errors, a table may have bad cells."""
+        settings = self._settings
+        if settings.errors is not None:
+            options = {**options, "keeps_bad_cells": True}
+        opening = open_new(
+            self._predictor, paths, self._context, options, scored=settings.metrics, function=False
+        )
+        try:
+            return cast(SampleSource, resources.enter_context(opening).samples)
+        except DataError as error:
+            if find_reason(error) != Reason.BAD_SAMPLE or settings.errors is not None:
+                raise
+            remedy = error.remedy + "; or add --errors FILE to list and omit such rows"
+            raise error.replace(remedy=remedy) from None
 
     def _open_batches(self, choice: DataChoice, resources: ExitStack) -> ChunkWork:
         from mpidl.inference.custom.data import evaluate_custom, open_batches, plan_evaluation
@@ -342,8 +356,14 @@ class WorkChooser:
         source = self._open_source(paths, predictor.spec, as_table=False)
         with context.fail_together(PREPARING):
             has_columns = any(f.columns for f in source.fields.values() if f.role == "feature")
-            if has_columns and predictor.config.data.stored and context.is_root:
-                logger.warning(_BY_POSITION)
+            is_confirmed = settings.source.get("by_position")
+            if has_columns and predictor.config.data.stored and not is_confirmed:
+                raise DataError(
+                    "the columns cannot be matched by name with a training table",
+                    file=name_files(paths),
+                    option=BY_POSITION,
+                    remedy=f"if they have the order of the training data, add {BY_POSITION}",
+                )
             if settings.outputs is None:
                 return self._make_step_work(source, paths)
         options = recall_array_options(predictor.spec, {**settings.source, "context": context})

@@ -5,6 +5,7 @@ Each sender thread has its own connection, and writes a disjoint range of the ou
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,14 +19,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.formats import detect_format, open_source
-from mpidl.data.opener.function import describe_expected_input
-from mpidl.data.schema.grid_comparison import ALIGNED_AXES
+from mpidl.data.opener.function import NO_OPENER, OpenerChoice, write_options
+from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.sources.source import MALFORMED, unusable
-from mpidl.errors import DataError, MpidlError, PlatformError
+from mpidl.errors import ConfigError, DataError, PlatformError
 from mpidl.files import reading
 from mpidl.files.decoding import decode_json
-from mpidl.inference.inputs.entrance import open_new
-from mpidl.log import logger
+from mpidl.inference.inputs.entrance import ModelOpener, open_new
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.tensors import BYTES, NAMES, TensorSpec
 from mpidl.task import TASKS, InputSpec
@@ -70,49 +70,77 @@ def _read_raw(path: Path) -> Arrays:
 READERS: dict[str, Callable[[Path], Arrays]] = {".npy": _read_npy, ".npz": read_npz}
 
 
-def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
+def read_model_inputs(
+    path: Path,
+    model: ModelDescription,
+    options: Mapping[str, Any] | None = None,
+    opener: OpenerChoice | None = None,
+) -> Arrays:
     """Read a model's inputs from a file, with the same parsing as for its training data.
 
     If that fails for a NumPy file or a plain CSV file, the stored values are used directly. The
     file may then hold a single sample without a batch axis, or one flattened sample per row.
 
+    Args:
+        options: The user's arguments of `open_source`.
+        opener: The values of --open and --arg.
+
     Raises:
         DataError: The file cannot be read, or does not match the model's inputs.
+        ConfigError: A function has read the training files, and `opener` names none.
     """
     if not ((model.spec or model.step_spec) and model.max_batch_size):
         return fit_inputs(read_arrays(path), model, path)
-    may_be_plain = path.suffix in READERS
     try:
         spec = _decode_spec(model)
-        if spec.opener:
-            logger.notice(describe_expected_input(spec.opener))
-        if spec.step_data:
-            return _read_for_step(path, model, spec)
-        may_be_plain |= path.suffix == ".csv" and not any(f.columns for f in spec.features)
-        # The outputs have no coordinates, so the inputs keep their order.
-        with open_new(spec, [path], function=False, aligns=False) as opened:
-            return fit_inputs(opened.read(), model, path)
-    except MpidlError:
-        if not may_be_plain:
+    except PlatformError:
+        if path.suffix not in READERS:
             raise
-    return fit_inputs(read_arrays(path), model, path)
-
-
-def _read_for_step(path: Path, model: ModelDescription, spec: InputSpec) -> Arrays:
-    """Read the trained inputs of a custom step. It may also take the file's plain values."""
-    names = [field.name for field in reading_spec(spec).features]
-    if path.suffix in READERS or not {tensor.name for tensor in model.inputs} <= {*names}:
         return fit_inputs(read_arrays(path), model, path)
+    opener = opener or OpenerChoice()
+    if spec.opener and not opener.name:  # a client never runs code that a server sends or names
+        raise ConfigError(
+            f"the training files were read by {spec.opener.name}, which the server does not run",
+            option="--open",
+            remedy=f"name your copy of that function, with each --arg of the training: "
+            f"{write_options(spec.opener)}; if the file holds its results, add --open {NO_OPENER}",
+        )
+    is_direct = opener.name in ("", NO_OPENER)
+    opening = open_new(
+        spec,
+        [path],
+        options=options,
+        function=ModelOpener(spec, None, opener),
+        aligns=_has_plain_outputs(spec),
+    )
+    if spec.step_data:
+        names = [field.name for field in reading_spec(spec).features]
+        takes_fields = {tensor.name for tensor in model.inputs} <= {*names}
+        if is_direct and (path.suffix in READERS or not takes_fields):
+            return fit_inputs(read_arrays(path), model, path)
+        may_be_plain = bool(options and options.get("by_position"))
+    else:
+        names = []
+        has_columns = any(field.columns for field in spec.features)
+        may_be_plain = path.suffix in READERS or (path.suffix == ".csv" and not has_columns)
     try:
-        with open_new(spec, [path], function=False, aligns=False) as opened:
+        with opening as opened:
             arrays = opened.read()
-        return fit_inputs({name: arrays[name] for name in names}, model, path)
-    except (DataError, KeyError) as error:
-        if isinstance(error, DataError) and error.setting == ALIGNED_AXES:
-            raise
-        reason = error.what if isinstance(error, DataError) else f"it has no {error}"
-        logger.warning(f"the columns of {path} are taken by position: {reason}")
-    return fit_inputs(read_arrays(path), model, path)
+        return fit_inputs({n: arrays[n] for n in names or arrays if n in arrays}, model, path)
+    except DataError as error:
+        if is_direct and may_be_plain:
+            return fit_inputs(read_arrays(path), model, path)
+        if is_direct and spec.step_data and path.suffix == ".csv":
+            remedy = error.remedy + f"; to take the columns as they are, add {BY_POSITION}"
+            raise error.replace(remedy=remedy) from None
+        raise
+
+
+def _has_plain_outputs(spec: InputSpec) -> bool:
+    """Return whether no output can follow an axis of the input, whose order may then change."""
+    targets = spec.target.fields
+    are_numbers = all(field.columns or math.prod(field.shape) == 1 for field in targets)
+    return bool(targets) and are_numbers and not spec.step_data
 
 
 def _decode_spec(model: ModelDescription) -> InputSpec:

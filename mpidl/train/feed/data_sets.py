@@ -130,12 +130,12 @@ class DataSets:
         if first.manifest.grids:
             with self.context.fail_together("reading model.weights"):
                 learned = self._read_learned()
-            first = self._align(first, learned, "the trained model", moves_channels=False)
+            first = self._align(first, learned, "the trained model", is_fine_tuning=True)
         grids = first.manifest.grids or None
         return [first, *(self._align(other, grids, self._places[0]) for other in others)]
 
     def _align(
-        self, reader: Reader, grids: StoredGrids | None, there: str, *, moves_channels: bool = True
+        self, reader: Reader, grids: StoredGrids | None, there: str, *, is_fine_tuning: bool = False
     ) -> Reader:
         if grids is None or self.config.by_position:
             return reader
@@ -144,7 +144,7 @@ class DataSets:
         if self.config.aligned_axes is not None:
             grids = structs.replace(grids, aligned_axes=self.config.aligned_axes)
         with self.context.fail_together(f"comparing the coordinates of {reader.folder}"):
-            return align_reader(reader, grids, there, moves_channels=moves_channels)
+            return align_reader(reader, grids, there, is_fine_tuning=is_fine_tuning)
 
     def prepare_patches(self) -> None:
         """Let a built-in task with tiles train on patches of samples that differ in size."""

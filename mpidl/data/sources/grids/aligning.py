@@ -32,6 +32,7 @@ from mpidl.data.schema.grid_comparison import (
 from mpidl.data.schema.plan import OPEN, AxisPick, ReadingPlan
 from mpidl.data.sources.grids.pairing import compare_rows
 from mpidl.data.sources.layout.picking import apply_picks
+from mpidl.data.sources.layout.skipped_steps import regular_interval
 from mpidl.data.sources.source import Source, name_files
 from mpidl.errors import DataError
 
@@ -231,8 +232,10 @@ def align_source(
         aligns: If false, the source keeps its order.
         picks: The user's new selections, whose order stays.
         classes: See `guess_fixed_axes`.
-        model: The grids of the model, if `expected` are those. Another order that cannot be
-            aligned is then an error.
+        model: The grids of the model, if `expected` are those.
+
+    Raises:
+        DataError: The source has other levels or stations, or an order that cannot be aligned.
     """
     names = [name for name in source.fields if name in expected]
     declared = model.aligned_axes if model else None
@@ -252,36 +255,58 @@ def align_source(
         result = compare(name)
         source = _with_alignment(source, name, result.alignment)
         findings.include(result)
-    if model and not model.by_position:
-        findings.check_order(where, there)
+    if not (model and model.by_position):
+        findings.check(where, there)
         for name in names:
-            _check_joined_order(source.metadata.get(name, {}).get("joined"), expected[name])
+            _check_joined(source.metadata.get(name, {}).get("joined"), expected[name])
     source = source.with_notes(findings.warnings(where, there))
     if expected and aligns:  # the training decides whether the grids of fields may differ
         return _report_fields(source, (), compares_grids=False)
     return _report_fields(replace(source, requires_one_grid=False), (source.plan or OPEN).picks)
 
 
-def _check_joined_order(joined: JoinedGrid | None, expected: FieldGrid) -> None:
-    """Reject files that differ in the order of a coordinate which all training samples shared."""
+def _check_joined(joined: JoinedGrid | None, expected: FieldGrid) -> None:
+    """Reject files that differ in a coordinate which all training samples shared."""
     if joined is None:
         return
     for name, (place, difference) in joined.unaligned.items():
         if name in expected.coordinates:
-            difference.check_order(place, joined.origin)
+            difference.check(place, joined.origin)
 
 
-def report_step(
+def check_step(
     source: Source, expected: StoredGrids | None, plan: ReadingPlan | None, where: str, there: str
-) -> Source:
-    """Return the windows with a warning if a dataset or a model has another time step."""
-    if (actual := describe_grids(source)) is None:
-        return source
-    if expected is None:  # without grids, only the plan has the step
-        step = plan.series.step if plan and plan.series else None
-        expected = StoredGrids(step=step or 0.0, is_dated=actual.is_dated)
-    result = GridComparison(different=compare_steps(actual, expected))
-    return source.with_notes(result.warnings(where, there))
+) -> None:
+    """Raise DataError if windows have another time step than those of a dataset or a model."""
+    windows = source.places and source.places.windows
+    if not (source.places and windows) or windows.times is None:
+        return
+    if windows.frames == 1 and not windows.ahead:
+        return
+    actual = StoredGrids(step=windows.interval, is_dated=bool(source.places.calendar))
+    if not (expected and expected.step):  # a table has its step only in the plan
+        actual = structs.replace(actual, step=_planned_step(source.plan))
+        expected = structs.replace(actual, step=_planned_step(plan))
+    is_regular = bool(regular_interval(windows.times, windows.stops))
+    if is_regular or not _is_near(actual.step, expected.step):
+        GridComparison(different=compare_steps(actual, expected)).check(where, there)
+
+
+def check_planned_step(actual: ReadingPlan | None, plan: ReadingPlan | None, where: str) -> None:
+    """Raise DataError if a dataset of a table has another time step than a model."""
+    steps = _planned_step(actual), _planned_step(plan)
+    if actual and actual.columns and not _is_near(*steps):
+        sides = compare_steps(*(StoredGrids(step=step) for step in steps))
+        GridComparison(different=sides).check(where, TRAINING_DATA)
+
+
+def _planned_step(plan: ReadingPlan | None) -> float:
+    return (plan.series.step or 0.0) if plan and plan.series else 0.0
+
+
+def _is_near(step: float, other: float) -> bool:
+    """Allow for irregular times, whose median step varies by chance."""
+    return max(step, other) < 2 * min(step, other)
 
 
 def align_with_model(
@@ -296,13 +321,14 @@ def align_with_model(
     """Return the samples of new files in the order of a model's training data, with warnings.
 
     Raises:
-        DataError: The files have another order, and cannot be aligned.
+        DataError: The files cannot be aligned, or have another time step.
     """
     trained = grids or NO_GRIDS
     source = align_source(
         source, trained.fields, where, TRAINING_DATA, aligns=aligns, classes=classes, model=trained
     )
-    return report_step(source, grids, plan, where, TRAINING_DATA)
+    check_step(source, grids, plan, where, TRAINING_DATA)
+    return source
 
 
 def align_others(whole: Source, aligned: Source, declared: Sequence[str] | None) -> Source:

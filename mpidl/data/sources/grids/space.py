@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from mpidl.data.schema.axes import MAP_AXES, PAST
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, GridAxis
+from mpidl.data.schema.grid import DIRECTIONS, NO_GRID, NO_GRIDS, GridAxis
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, Axis
 from mpidl.data.sources.axes import CELLS, NAMES, SAID
@@ -35,8 +35,6 @@ _POINTS = re.compile(
     r"ensemble"
 )
 _AFFIXES = re.compile(r"^(n|num|mesh)_?|_?(id|index|number)$")
-# The names that mean space even in a field without a channel axis
-_DIRECTIONS = re.compile(r"n?[zrsk]|z[cfq]|radius|rho|theta|phi|xi|eta|zeta|position|distance")
 _PLACEHOLDERS = re.compile(r"((phony_)?dim_?\d*)?")
 MIN_POINTS = 8  # of a spatial axis with an unknown name, if no field names its channels
 
@@ -51,7 +49,7 @@ class _NamedAxis(NamedTuple):
     @property
     def is_unknown(self) -> bool:
         """Whether it has a name, and neither that name nor the user gives it a meaning."""
-        is_known = _DIRECTIONS.fullmatch(self.name) or _lists_points(self.name)
+        is_known = DIRECTIONS.fullmatch(self.name) or _lists_points(self.name)
         is_named = self.size > 0 and not _PLACEHOLDERS.fullmatch(self.name)
         return self.meaning == "other" and is_named and not is_known
 
@@ -105,7 +103,7 @@ def _has_space(axes: list[_NamedAxis]) -> bool:
     space = [axis for axis in axes if axis.is_space]
     if any(axis.meaning == "channel" for axis in axes):
         return bool(space)
-    return any(axis.meaning in MAP_AXES or _DIRECTIONS.fullmatch(axis.name) for axis in space)
+    return any(axis.meaning in MAP_AXES or DIRECTIONS.fullmatch(axis.name) for axis in space)
 
 
 def _settle_unknown(read: dict[str, list[_NamedAxis]]) -> dict[str, list[_NamedAxis]]:

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
 
-from mpidl.data.schema.grid import NO_GRID, NO_GRIDS
+from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, STAGGERED
 from mpidl.data.schema.manifest import Manifest
-
-_STAGGERED = re.compile(
-    r"([xyzr]|lon|lat|theta|phi|[ijk](?=_|$))"
-    r"(_?([cefghlmnpqstuvw]|p1|(face|edge|node|cell|center|centre)s?|stag(gered)?|half|mid))?"
-)
 
 
 def find_staggered_directions(manifest: Manifest) -> dict[str, str]:
@@ -19,7 +13,7 @@ def find_staggered_directions(manifest: Manifest) -> dict[str, str]:
     grids = (manifest.grids or NO_GRIDS).fields.values()
     by_direction: dict[str, dict[str, str]] = {}
     for axis in (axis for grid in grids for axis in grid.axes):
-        if match := _STAGGERED.fullmatch(axis.name.lower()):
+        if match := STAGGERED.fullmatch(axis.name.lower()):
             by_direction.setdefault(match[1], {})[match[0]] = axis.meaning
     directions = {}
     for direction, meanings in by_direction.items():

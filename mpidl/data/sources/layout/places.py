@@ -84,7 +84,7 @@ class SourcePlaces:
         times: Like `column`, but returns dates as seconds since 1970, and their calendar or "".
         grouped_by: The column or place whose groups the split keeps together.
         groups: The group of each source number, if `grouped_by` is set.
-        find_infinity: Returns the error for a field's first infinite cell in a table, or None.
+        find_bad_cell: Returns the error for a field's first unusable cell in some rows of a table.
         coordinates: The attributes of each coordinate with one value per row, by name.
         moving: The coordinates with several values per row. Datasets do not store them.
         field_blocks: The blocks of the fields that come from other files than `blocks`.
@@ -100,7 +100,7 @@ class SourcePlaces:
     times: Callable[[str], tuple[NDArray[Any], str]] | None = None
     grouped_by: str = ""
     groups: Indices | None = None
-    find_infinity: Callable[[str], DataError | None] | None = None
+    find_bad_cell: Callable[[str, list[int]], DataError | None] | None = None
     coordinates: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     moving: tuple[MovingCoordinate, ...] = ()
     field_blocks: Mapping[str, SampleBlocks] = field(default_factory=dict)

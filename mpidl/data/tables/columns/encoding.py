@@ -40,6 +40,7 @@ class Encoder(NamedTuple):
     Attributes:
         gaps: Additional cell values that count as missing.
         is_label: Whether the column is a label or a time, which is not rounded to float32.
+        keeps_bad_cells: Encode a cell that is no number as infinity, instead of rejecting it.
     """
 
     name: str
@@ -47,6 +48,7 @@ class Encoder(NamedTuple):
     plan: ColumnPlan
     gaps: Sequence[str] = ()
     is_label: bool = False
+    keeps_bad_cells: bool = False
 
     def encode(self, column: Any, place: Place) -> NDArray[Any]:
         """Encode an Arrow array as floats (NaN if missing), category codes, or seconds since 1970.
@@ -95,8 +97,10 @@ class Encoder(NamedTuple):
             filled = compute.if_else(to_arrow(missing), one(None), strings)
             column = to_numbers(filled, self.plan.form, self.plan.unit)
             bad = to_numpy(column.is_null()) & ~missing
-            if bad.any():
+            if bad.any() and not self.keeps_bad_cells:
                 raise self._refuse(strings, bad, place)
+            if bad.any():
+                column = compute.if_else(to_arrow(bad), one(np.inf), column)
         elif not arrow.types.is_floating(column.type) or arrow.types.is_float16(column.type):
             column = column.cast(arrow.float64(), safe=False)
         numbers = to_numpy(column)
@@ -242,7 +246,7 @@ class Fields(NamedTuple):
 
     @np.errstate(over="ignore")  # the writer rejects infinities
     def _vectors(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[np.float32]:
-        """Return the feature matrix (n, features), with NaN for missing values."""
+        """Return the feature matrix (n, features), with NaN for missing and unknown values."""
         rows = len(columns[self.slots[0].name])
         names, words, _ = zip(*self.slots, strict=True)
         counts = np.array([*map(len, words)])
@@ -256,7 +260,7 @@ class Fields(NamedTuple):
             if len(codes):
                 block = block[sources]
                 cells = block[is_one_hot]
-                block[is_one_hot] = np.where(cells == GAP, np.float32("nan"), cells == codes)
+                block[is_one_hot] = np.where(cells < 0, np.float32("nan"), cells == codes)
             vectors[low : low + step] = block.T
         return vectors
 

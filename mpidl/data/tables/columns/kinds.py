@@ -34,7 +34,7 @@ from mpidl.data.tables.columns.profile import (
     describe_numbers,
 )
 from mpidl.data.tables.source import cell_error
-from mpidl.errors import DataError
+from mpidl.errors import DataError, Reason, with_reason
 from mpidl.messages import MessageText, Option
 
 MAX_ONE_HOT = 100  # maximum number of categories for one-hot encoding
@@ -451,7 +451,8 @@ def no_number(column: Column) -> DataError:
             f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; "
             "or "
         ) + _gaps_or_words(column, profile.first[kind][1])
-    return column.cell_error(kind, "which is not a number", remedy)
+    error = column.cell_error(kind, "which is not a number", remedy)
+    return with_reason(Reason.BAD_SAMPLE, error) if numbers else error
 
 
 def _gaps_or_words(column: Column, first: str) -> str:

@@ -34,7 +34,7 @@ from mpidl.data.tables.columns.kinds import (
 )
 from mpidl.data.tables.columns.profile import COMMA, Profile
 from mpidl.data.tables.source import cell_error
-from mpidl.errors import DataError
+from mpidl.errors import DataError, Reason, with_reason
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option, Phrase, list_names
 
@@ -184,6 +184,8 @@ class Planner(NamedTuple):
         is_time = series is not None and name in series.order
         if is_time and profile.stamps and profile.plain == profile.cells:
             specified = structs.replace(specified, kind=specified.kind or "date")
+        if self.roles.keeps_bad_cells and specified.kind == "number" and not specified.words:
+            profile = _without_words(profile)
         imputes = self.roles.missing and not self.roles.defers_gaps
         try:
             plan = decide(
@@ -228,7 +230,8 @@ class Planner(NamedTuple):
                 remedy="drop it, or specify its type, as in "
                 f"{write_option('--read', name, 'word')}",
             )
-        if gaps_of(self.profiles[name], plan) and not self.roles.missing:
+        is_allowed = self.roles.missing or self.roles.keeps_bad_cells
+        if gaps_of(self.profiles[name], plan) and not is_allowed:
             text = self.profiles[name].first["gap"][1]
             remedy = _IMPUTE + ", fill the gap, or remove that row or column"
             is_open = plan.kind == "word" and name not in self.choice.learned
@@ -251,7 +254,7 @@ class Planner(NamedTuple):
                 remedy=MessageText("name another column with ", Option("--label")),
             )
         is_allowed = self.roles.unlabeled or (continuous and self.roles.missing)
-        if is_allowed or not gaps_of(profile, plan):
+        if is_allowed or self.roles.keeps_bad_cells or not gaps_of(profile, plan):
             return
         remedy: str = "add " + suggest_option("--skip-unlabeled") + ", or fill the gap"
         if continuous:
@@ -267,7 +270,8 @@ class Planner(NamedTuple):
         """Return the error for the first missing cell of a column."""
         place, text = self.profiles[name].first["gap"]
         what = f"{place} has no {what}{f' ({text!r})' if text else ''} in column {name!r}"
-        return DataError(what, file=self.where, column=name, remedy=remedy)
+        error = DataError(what, file=self.where, column=name, remedy=remedy)
+        return with_reason(Reason.BAD_SAMPLE, error)
 
     def _layout(
         self,
@@ -320,14 +324,8 @@ class Planner(NamedTuple):
         """Return a note that explains a non-obvious decision about a column, or ""."""
         profile, known = self.profiles[name], self.choice.of(name)
         if name in self.choice.learned:
-            cells = map(match_spelling(plan.words, plan.form), profile.strings)
-            new = sorted(set(cells) - set(plan.words))
-            if plan.kind != "word" or not new:
-                return ""
-            return WarningText(
-                f"the model does not know some categories, such as {new[0]!r}: they are encoded "
-                "as all zeros"
-            )
+            new = list_unknown(profile, plan) if self.roles.missing else []
+            return f"unknown categories, such as {new[0]!r}, count as missing" if new else ""
         if plan.kept:
             note = "kept as a field that is no input; to drop it, use --read NAME=drop"
             return "" if self.choice.learned else note
@@ -371,6 +369,20 @@ class Planner(NamedTuple):
         if plan.kind == "number" and profile.grouped and is_unproven and not known.form:
             return "points are decimal marks; if they separate thousands, add --read NAME=comma"
         return _numbers_note(name, plan, profile, told=known.kind is not None)
+
+
+def list_unknown(profile: Profile, plan: ColumnPlan) -> list[str]:
+    """Return the strings of a one-hot column that are none of its categories."""
+    if plan.kind != "word" or not plan.words:
+        return []
+    return sorted({*map(match_spelling(plan.words, plan.form), profile.strings)} - {*plan.words})
+
+
+def _without_words(profile: Profile) -> Profile:
+    """Return the profile of only the numbers of a column, if it has any."""
+    if not profile.plain + profile.written:
+        return profile
+    return structs.replace(profile, words=0, dates=0)
 
 
 def not_a_time(cell: tuple[str, str], name: str, where: str) -> DataError:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from unicodedata import normalize
 
-from mpidl.data.schema.column_units import is_same_unit, normalize_spelling
+from mpidl.data.schema.plan_options import SCALED
+from mpidl.data.schema.unit_spellings import is_same_unit
 
 UNIT = re.compile(r"(.*\S)\s*(?:\[([^\[\]]*)\]|\(([^()]*)\))")  # height [m], height (m)
 
@@ -38,7 +40,8 @@ def match_names(
     for plain, targets in wanted.items():
         if len(targets) == len(free.get(plain, ())) == 1:
             name, target = free[plain][0], targets[0]
-            if is_same_unit(unit_in(name), known[target] or unit_in(target)):
+            unit = known[target] or unit_in(target)
+            if unit == SCALED or is_same_unit(unit_in(name), unit):
                 renames[name] = target
     return renames
 
@@ -48,5 +51,10 @@ def _by_plain(names: Iterable[str]) -> dict[str, list[str]]:
     groups: dict[str, list[str]] = {}
     for name in names:
         bare = UNIT.fullmatch(name)
-        groups.setdefault(normalize_spelling(bare[1] if bare else name), []).append(name)
+        groups.setdefault(_normalize(bare[1] if bare else name), []).append(name)
     return groups
+
+
+def _normalize(name: str) -> str:
+    """Normalize case, spaces, underscores and a leading "%", which may be a comment prefix."""
+    return re.sub(r"[\s_]+", " ", normalize("NFC", name)).strip().casefold().removeprefix("%")
