@@ -239,6 +239,11 @@ ACCEPT_RESTART = Variable(
     "0",
     "1: a PyTorch script trains on although its restart has not restored all of its state",
 )
+ACCEPT_FILES = Variable(
+    "MPIDL_ACCEPT_FILES",
+    "0",
+    "1: use a trained model although a file that its code reads has changed",
+)
 RETRY_SECONDS = Variable(
     "MPIDL_RETRY_SECONDS",
     "120",

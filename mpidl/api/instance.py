@@ -21,6 +21,7 @@ from mpidl.data import Reader
 from mpidl.data.admission import open_signed
 from mpidl.data.custom.dataset import user_code_error
 from mpidl.data.custom.names import find_object
+from mpidl.errors import ConfigError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.custom.batches import BatchSource
@@ -49,19 +50,21 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         config: The run's settings, from which the module is rebuilt.
 
     Raises:
-        ConfigError: The rebuilt module gives different outputs on the training data.
+        ConfigError: The rebuilt module gives different outputs on the training data, or would lack
+            a gradient hook.
     """
     from mpidl.models.weights import instance
     from mpidl.nn.torch.tracking.effects import find_eval_parts
     from mpidl.nn.verify.attributes import find_gradient_hooks
 
+    if hooked := find_gradient_hooks(module):
+        what = f"the gradient hook of {hooked[0]} would be lost when the module is rebuilt"
+        raise ConfigError(what, where=WHERE, remedy=instance.CONSTRUCT)
     eval_parts = find_eval_parts(module)
     rebuild = _rebuild_step if is_custom(config) else _rebuild_model
     tensors, python_state, warning = rebuild(module, config)
     if warning:
         logger.warning(warning)
-    if hooked := find_gradient_hooks(module):
-        logger.warning(f"{WHERE}: the gradient hook of {hooked[0]} is lost; {instance.CONSTRUCT}")
     digest = hashlib.sha256(python_state + " ".join(eval_parts).encode())
     for tensor in tensors.values():
         digest.update(np.asarray(tensor).tobytes())

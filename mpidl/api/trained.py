@@ -338,7 +338,7 @@ class Trained:
         if not any(field.columns for field in self.spec.features):
             return NO_ROLES
         stored = as_trained(self.spec, {})
-        return Roles(known=stored["known"], plan=stored["plan"], training=stored["training"])
+        return Roles(**{key: stored[key] for key in ("missing", "known", "plan", "training")})
 
     def _label(self) -> str:
         return next((field.name for field in self.spec.target.fields), LABEL)

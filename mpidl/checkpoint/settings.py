@@ -46,7 +46,7 @@ def reject_hand_built(meta: Meta, checkpoint: Path) -> None:
 
 
 def compare_model_files(config: Config, meta: Meta, context: Context) -> None:
-    """Warn on rank 0 if the model that was just built has read files that changed since `meta`."""
+    """Raise ConfigError on rank 0 if the new model has read files that changed since `meta`."""
     if context.is_root and meta.opened_files and is_code(config.model.name):
         config.model.chosen.compare_files(meta.opened_files)
 

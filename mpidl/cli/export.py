@@ -57,6 +57,8 @@ class ExportCommand(Command, frozen=True):
             in 36,68 for a subdomain with its halo (default: the training grid).
         public_names: For a run with [privacy]: confirm that its categories and class names are
             public, and export them.
+        incomplete: Write the export even if it lacks trained parameters or state, or has a constant
+            where the module reads a value.
     """
 
     ACCESS = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
@@ -76,10 +78,12 @@ class ExportCommand(Command, frozen=True):
     shard_mib: Rate = SHARD_MIB
     grid: str = ""
     public_names: bool = False
+    incomplete: bool = False
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
         from mpidl.data.opener.function import describe_expected_input
+        from mpidl.inference.export.completeness import accepting_incomplete
         from mpidl.inference.export.preprocessing import refuse_private_names
         from mpidl.storage import current_operation
 
@@ -105,7 +109,8 @@ class ExportCommand(Command, frozen=True):
                 self.audit.add_model(predictor.loaded.files)
                 if not self.public_names:
                     refuse_private_names(predictor)
-                written = exporter.write(predictor)
+                with accepting_incomplete(self.incomplete):
+                    written = exporter.write(predictor)
                 if opener := predictor.spec.opener:
                     logger.notice(describe_expected_input(opener))
                 if (table := predictor.spec.fitted.table) and (table.ramps or table.is_limited):

@@ -106,7 +106,8 @@ class DataConfig(Section, frozen=True):
         tile: Spatial size of the overlapping tiles in which validation and prediction run the
             model, such as [128, 128, 128]. Default: whole samples.
         tile_margin: Points at each inner edge of a tile whose outputs are discarded. Results equal
-            those of whole samples if it covers the model's reach. Default: an eighth of a tile.
+            those of whole samples if it covers the model's reach. By default, that reach is
+            measured, and the margin is at least an eighth of a tile.
         exact: Input fields that are not normalized, for a model with several inputs. By default
             these are masks, and integer fields that the model accepts as integers, except 8-bit
             images.

@@ -55,7 +55,7 @@ def migrate(tree: Tree) -> Tree:
     if settings_14.is_run(config):
         config["data"] = _infer_data_settings(config["data"], old.inputs)
     tree = grids_14.add_by_position(reading_plans.mark_checkpoint(tree))
-    return {**_infer_facts(old), **tree, "version": 15, "config": config}
+    return grids_14.add_tile_margin({**_infer_facts(old), **tree, "version": 15, "config": config})
 
 
 def _infer_facts(old: Meta) -> Tree:

@@ -31,7 +31,7 @@ from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.sharded.requests import SHARDING
 from mpidl.usercode.code import Code, explain
 from mpidl.usercode.construction import construction_options
-from mpidl.usercode.opened import project_files, record_files, report_changed_files
+from mpidl.usercode.opened import check_files_unchanged, project_files, record_files
 from mpidl.usercode.signature import CustomOptions, make_options, parameters_of
 from mpidl.usercode.stored_models import bind_stored
 
@@ -185,8 +185,8 @@ class OwnModel:
         return project_files(self._opened, self.code.location().parent, output)
 
     def compare_files(self, stored: Mapping[str, str]) -> None:
-        """Warn if the latest construction has read other files than `opened_files` recorded."""
-        report_changed_files(stored, self._opened, self.code.location().parent)
+        """Reject a construction that has read other files than `opened_files` recorded."""
+        check_files_unchanged(stored, self._opened, self.code.location().parent)
 
     def _positional(self) -> list[str]:
         """Return the first two argument names if the signature is (shape, outputs, *, ...)."""

@@ -243,11 +243,9 @@ class Tiles(msgspec.Struct, frozen=True):
     margin: int | None = None
 
     @property
-    def margins(self) -> Shape:
-        """The margin along each axis."""
-        if self.margin is None:
-            return tuple(length // 8 for length in self.size)
-        return (self.margin,) * len(self.size)
+    def margins(self) -> Shape | None:
+        """The margin along each axis; None if it is measured."""
+        return None if self.margin is None else (self.margin,) * len(self.size)
 
 
 class TargetSpec(msgspec.Struct, frozen=True):

@@ -24,9 +24,11 @@ from mpidl.modeling.custom_loss import (
     read_trial_samples,
     record_loss_trial,
 )
+from mpidl.modeling.evaluate import preserving_key
 from mpidl.modeling.inputs import Inputs
 from mpidl.modeling.module_search import PACKING_TASKS, skip_ignored_outputs
 from mpidl.nn import Forward, Loss
+from mpidl.nn.layers.tiled import Tiled
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy
 from mpidl.task import Task
@@ -175,7 +177,11 @@ def _build_loss(
 ) -> Loss:
     """Build the configured loss and test it on a small batch. Collective."""
     task, model = inputs.task, inputs.model
-    shape = (task.through_samples(model) if task.spec.tiles else through).output_shape
+    through = task.through_samples(model) if task.spec.tiles else through
+    shape = through.output_shape
+    if isinstance(through, Tiled) and not model.parameters.gathers_in_passes:
+        with context.fail_together("measuring the margin of tiles"), preserving_key(model.runtime):
+            _ = through.margins  # a tile that is too small must not cost an epoch
     with context.fail_together("trying the loss"):
         loss = loss_of_model(model) or build_chosen_loss(config.loss, task, model.ops)
         follow_series_order(loss, task)

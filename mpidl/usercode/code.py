@@ -32,7 +32,7 @@ from mpidl.usercode.execution import (
 )
 from mpidl.usercode.imports import INIT, Folders, ImportedFile, find_imports
 from mpidl.usercode.local import is_installed
-from mpidl.usercode.opened import FileHashes, record_files
+from mpidl.usercode.opened import FileHashes, hash_file, record_files
 from mpidl.usercode.remedies import execution_remedy
 
 SUFFIX = ".py"
@@ -221,8 +221,8 @@ def _execute(code: Code, number: int) -> types.ModuleType:
             file=code.path,
             remedy=execution_remedy(error, original, code.content, code.module),
         ) from error
-    _opened[id(module)] = opened
-    _warn_of_unsaved(code, set(sys.modules) - modules, folders)
+    unsaved = _warn_of_unsaved(code, set(sys.modules) - modules, folders)
+    _opened[id(module)] = opened | {path: hash_file(path) for path in unsaved if path.is_file()}
     return module
 
 
@@ -246,8 +246,8 @@ def _execute_privately(code: Code, private: set[str]) -> types.ModuleType:
     return PrivatePackage(code.sha256, files, folders, {name: location}).import_module(name)
 
 
-def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None:
-    """Warn if executing `code` imported user files that are not saved with the run.
+def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> list[Path]:
+    """Warn of the user files that `code` has imported but that no run saves, and return them.
 
     Args:
         folders: `sys.path` before the execution. Files found there count as libraries and cause no
@@ -269,10 +269,11 @@ def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None
                 unsaved.append(path)
     if unsaved:
         logger.warning(
-            f"{code.path} imports {unsaved[0]}, which is not saved with the run: later edits "
-            "change the trained model. To save it, import it with an import statement from the "
+            f"{code.path} imports {unsaved[0]}, which is not saved with the run: the trained "
+            "model needs it unchanged. To save it, import it with an import statement from the "
             "folder of the model, the working directory or PYTHONPATH"
         )
+    return unsaved
 
 
 def explain(error: BaseException, path: Path | None = None) -> str:

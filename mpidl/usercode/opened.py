@@ -16,6 +16,8 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
+from mpidl.environment import ACCEPT_FILES
+from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.patches.replace import IO_OPEN, NUMPY_OPEN, OPEN
 from mpidl.usercode.local import is_installed
@@ -48,11 +50,11 @@ def _open_and_note(opener: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
             if file.writable():
                 hashes[path] = ""
             elif path not in hashes and path.is_file() and not is_installed(path):
-                hashes[path] = _hash_file(path)
+                hashes[path] = hash_file(path)
     return file
 
 
-def _hash_file(path: Path) -> str:
+def hash_file(path: Path) -> str:
     with _OPEN(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         digest = hashlib.sha256(f"{size}\0".encode() + file.read(END_BYTES))
@@ -81,17 +83,20 @@ def project_files(hashes: FileHashes, home: Path, output: Path) -> dict[str, str
     return dict(sorted(files.items())[:MAX_FILES])
 
 
-def report_changed_files(stored: Mapping[str, str], hashes: FileHashes, home: Path) -> None:
-    """Warn if the code now reads other contents than `project_files` recorded, or lacks a file."""
+def check_files_unchanged(stored: Mapping[str, str], hashes: FileHashes, home: Path) -> None:
+    """Raise ConfigError if a file that `project_files` recorded has changed, or is gone."""
     changed = []
     for name, digest in stored.items():
         now = {value for path, value in hashes.items() if path.name == Path(name).name}
         is_gone = not now and not any(os.path.lexists(root / name) for root in (home, Path()))
         if is_gone or (now and now.isdisjoint({digest, ""})):
             changed.append(name)
-    if changed:
-        logger.warning(
-            f"the model reads {', '.join(changed)}, which changed after the checkpoint was "
-            "written, so it may compute other results. Restore the earlier version if that is not "
-            "intended"
+    if not changed:
+        return
+    what = f"the model reads {', '.join(changed)}, which changed after the checkpoint was written"
+    if ACCEPT_FILES.value != "1":
+        raise ConfigError(
+            f"{what}, so it may compute other results",
+            remedy=f"restore the earlier version, or accept the change with {ACCEPT_FILES.name}=1",
         )
+    logger.notice(what)

@@ -42,8 +42,11 @@ def add_patches(blocks: Sequence[Block], facts: Facts) -> tuple[Block, ...]:
     size = list(facts.shape[:-1])
     sections = {block.name: block for block in blocks}
     tile = Setting("tile", size, "validation and prediction cover each sample with such tiles")
-    sections["data"] = Block("data", (*sections["data"].settings, tile))
     model = sections["model"]
+    tiling = [tile]
+    if model.value("name") in ("fno", "unet"):
+        tiling.append(Setting("tile_margin", min(size) // 8, "no margin covers this model's reach"))
+    sections["data"] = Block("data", (*sections["data"].settings, *tiling))
     if model.value("name") == "fno":
         others = [setting for setting in model.settings if setting.key != "coordinates"]
         relative = Setting("coordinates", False, "a patch has no absolute position")

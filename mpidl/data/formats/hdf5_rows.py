@@ -54,7 +54,7 @@ def join_hdf5_rows(
     scaled = find_scaled(variables) - packed if roles.unpack else set()
     blocks = _list_blocks(paths, files)
     joined = {name: _join_grids(files, name, blocks[name], roles) for name in blocks}
-    check_alike(files, scaled, roles.plan.same_units)
+    check_alike(files, scaled, roles)
     # Planning reads little, and must not leave the user's files open.
     kept = 0 if roles.in_place and roles.plan.files is None else MAX_OPEN
     opened = lru_cache(kept * len(datasets))(partial(_open, lru_cache(kept)(open_file)))

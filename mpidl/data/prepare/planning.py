@@ -26,7 +26,7 @@ from mpidl.data.prepare.run_warnings import (
     warn_of_windows,
 )
 from mpidl.data.prepare.split_choice import SplitChoice
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, check_projections
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
@@ -204,6 +204,7 @@ class _Planner:
         like = self._choice.like
         if like is None or self._earlier is None or self._by_position:
             return source
+        check_projections(source.fields, self._earlier.fields, self.where, str(like))
         grids = find_grids(find_earlier(like), self._earlier).fields
         steps = self.as_steps(source)
         aligns = bool(self._earlier.grids)

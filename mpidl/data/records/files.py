@@ -297,15 +297,20 @@ class RecordFiles:
             yield from file
 
     def notes(self) -> list[str]:
-        """Return notes on how the files are read. Call it directly after `scan`."""
+        """Return notes on how the files are read. Call it on all ranks, after `scan`.
+
+        Raises:
+            DataError: Lines of JSON would be read as plain text.
+        """
         notes = {note: reader.path for reader in self._readers[::-1] for note in reader.notes()}
         first = self.head[0]
         if not record_kind(first.file) and str(first.fields.get("text")).startswith('{"'):
-            note = (
-                "looks like JSON, but each line is read as plain text, because its name does not "
-                "end in .jsonl (end it in .txt if this is intended)"
+            raise DataError(
+                "looks like JSON lines, but its name does not say so",
+                file=first.file,
+                remedy="end its name in .jsonl, or in .txt to read each line as plain text",
+                agreed=True,
             )
-            notes[note] = first.file
         texts = []
         for note, path in notes.items():
             text = f"{path}: {note}"

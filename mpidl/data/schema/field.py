@@ -25,7 +25,7 @@ from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
-from mpidl.data.schema.projection import OF_PROJECTION
+from mpidl.data.schema.projection import OF_PROJECTION, projection_error
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
@@ -103,6 +103,21 @@ def check_field_units(
     check_units(units, expected, where, origin, "the field")
 
 
+def check_projections(
+    fields: Mapping[str, FieldMeaning],
+    known: Mapping[str, FieldMeaning],
+    where: str,
+    origin: str,
+    option: str = "--by-position",
+) -> None:
+    """Raise a `DataError` if `fields` have another map projection than the `known` ones."""
+    for name in sorted(fields.keys() & known.keys()):
+        ours, theirs = fields[name].reference or {}, known[name].reference or {}
+        for key in sorted(ours.keys() & theirs.keys()):
+            if key.endswith(OF_PROJECTION) and ours[key] != theirs[key]:
+                raise projection_error(key, (ours[key], theirs[key]), where, origin, option)
+
+
 def refuse_other(
     name: str, here: FieldMeaning, there: FieldMeaning, where: str, origin: str
 ) -> None:
@@ -115,9 +130,9 @@ def refuse_other(
     check_field_units({name: here}, {name: there}, where, origin)
     ours, theirs = _attributes(here), _attributes(there)
     for key in (ours.keys() & theirs.keys()) - {"tiff", *DIALECT}:  # these only select the decoder
-        if ours[key] != theirs[key]:
+        if ours[key] != theirs[key] and not key.endswith(OF_PROJECTION):  # `check_projections`
             raise DataError(
-                f"the attribute {key.removesuffix(OF_PROJECTION)} of {name!r} must match, but is "
+                f"the attribute {key} of {name!r} must match, but is "
                 f"{ours[key]!r} here and {theirs[key]!r} in {origin}",
                 file=where,
                 column=name,

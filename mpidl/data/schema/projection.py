@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from mpidl.errors import DataError
+
 OF_GRID = " of the grid"  # ends the key of a string or a single number
 OF_PROJECTION = " of the projection"  # ends the key of several numbers, which are stored as text
 MAX_PARAMETERS = 7  # as in towgs84
@@ -35,3 +37,15 @@ def read_grid_mapping(reference: Mapping[str, float | str]) -> GridMapping:
             except ValueError:
                 return {}
     return mapping
+
+
+def projection_error(
+    key: str, values: tuple[object, object], where: str, origin: str, option: str
+) -> DataError:
+    """Return the error for a parameter of the map projection that has two `values`."""
+    return DataError(
+        f"has another map projection: {key.removesuffix(OF_PROJECTION)} is ({values[0]}), but "
+        f"({values[1]}) in {origin}",
+        file=where,
+        remedy=f"regrid the data; if the difference is intended, use {option}",
+    )

@@ -14,9 +14,10 @@ from typing import Any, TypeVar
 from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
 from mpidl.data.schema.grid import FieldGrid
+from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
-from mpidl.data.schema.projection import OF_PROJECTION
+from mpidl.data.schema.projection import OF_PROJECTION, projection_error
 from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
 from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import (
@@ -28,6 +29,7 @@ from mpidl.data.sources.hdf5_attributes import (
     reference_system,
 )
 from mpidl.data.sources.questions import or_opener
+from mpidl.data.sources.source import Roles
 from mpidl.data.storage.arrays.unwritten import UnwrittenRows, find_unwritten
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import (
@@ -432,9 +434,7 @@ def field_names(paths: Collection[str]) -> list[str]:
     ]
 
 
-def check_alike(
-    files: Sequence[ExaminedFile], unpacked: Collection[str], same_units: Mapping[str, str]
-) -> None:
+def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str], roles: Roles) -> None:
     """Raise a `DataError` if a file is given twice or its fields differ from the first file's.
 
     Args:
@@ -466,8 +466,11 @@ def check_alike(
             ignored = {*UNPACKED, "missing values"} if name in unpacked else set()
             if ours.units and other.units:
                 places = str(file.path), str(first.path)
-                check_units({name: other.units}, {name: ours.units}, *places, "array", same_units)
+                same = roles.plan.same_units
+                check_units({name: other.units}, {name: ours.units}, *places, "array", same)
                 ignored.add("units")
+            if roles.by_position:
+                ignored |= {k for k in ours.meaning | other.meaning if k.endswith(OF_PROJECTION)}
             _check_meaning(name, ours, other, (first.path, file.path), ignored)
 
 
@@ -482,9 +485,12 @@ def _check_meaning(
     for key in {**ours.stands_for, **other.stands_for}:
         here, there = other.stands_for.get(key), ours.stands_for.get(key)
         if here != there and key not in ignored:
+            if key.endswith(OF_PROJECTION):
+                places = str(paths[1]), str(paths[0])
+                raise projection_error(key, (here, there), *places, BY_POSITION)
             raise DataError(
-                f"the attribute {key.removesuffix(OF_PROJECTION)} of {name!r} is {here!r:.80} "
-                f"here, but {there!r:.80} in {paths[0]}",
+                f"the attribute {key} of {name!r} is {here!r:.80} here, but {there!r:.80} in "
+                f"{paths[0]}",
                 file=paths[1],
                 column=name,
                 remedy=or_opener(

@@ -12,7 +12,7 @@ from mpidl.data.formats import choose_importers
 from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.prepare.recall import Options, open_for_step
-from mpidl.data.schema.field import Field, check_field_units, refuse_other
+from mpidl.data.schema.field import Field, check_field_units, check_projections, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import TRAINING_DATA
 from mpidl.data.schema.missing import replace_missing
@@ -87,6 +87,8 @@ def open_step_arrays(
     with together(options.get("context"), f"opening {where}"):
         if not options.get("by_position"):
             source = align_with_model(source, spec.grids or None, spec.plan, where, aligns=aligns)
+            known = trained.fields if trained else {}
+            check_projections(source.fields, known, where, TRAINING_DATA)
         if not trained:
             return source
         check_field_units(source.fields, trained.fields, where, TRAINING_DATA)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from mpidl.errors import ConfigError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import publish, remove_tree, sync, sync_tree, writing
 from mpidl.files.permissions import keep_permissions
+from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.inference.export.formats import AUTO, EXPORTERS, SHARD_MIB, Exporter, FolderLayout
 from mpidl.inference.export.preprocessing import list_outer_parts
 from mpidl.inference.predict import Predictor
@@ -95,14 +96,7 @@ class HuggingFaceFolder(Exporter):
                 written = self._write_model(partial, model, predictor, merge=adapted is not None)
             if not _write_processor(partial, module, files) and written != ADAPTER:
                 logger.warning("the folder has no tokenizer or processor: the run stores none")
-        exported = set(map(id, saved))
-        if omitted := [name for name, key in predictor.trained.items() if key not in exported]:
-            logger.warning(
-                f"the folder lacks the trained parameters {list_names(omitted)}; export the whole "
-                "module to a .safetensors file, or list an adapter's layers in modules_to_save"
-            )
-        if parts := list_outer_parts(predictor):
-            logger.warning(f"the folder lacks {', '.join(parts)} (docs/reference/export.md)")
+            _check_complete(predictor, saved)
         return written
 
     def _write_model(self, folder: Path, model: Any, predictor: Any, *, merge: bool) -> str:
@@ -197,6 +191,17 @@ def _find(predictor: Predictor, package: str, kind: str) -> Any:
     """Return the submodule of a class, or None. If there is one, its package is imported."""
     wanted = getattr(sys.modules.get(package), kind, ())
     return find_submodule(predictor.model, lambda part: isinstance(part, wanted), kind)
+
+
+def _check_complete(predictor: Any, saved: Sequence[Any]) -> None:
+    exported = set(map(id, saved))
+    remedy = "export the whole module to a .safetensors file"
+    if omitted := [name for name, key in predictor.trained.items() if key not in exported]:
+        what = f"the folder lacks the trained parameters {list_names(omitted)}"
+        refuse_incomplete(what, f"{remedy}, or list an adapter's layers in modules_to_save")
+    if parts := list_outer_parts(predictor):
+        what = f"the folder lacks {', '.join(parts)}"
+        refuse_incomplete(what, f"{remedy}, which describes them (docs/reference/export.md)")
 
 
 def _read_base_files(module: Any, model: Any, stored: StoredModels) -> dict[str, bytes]:

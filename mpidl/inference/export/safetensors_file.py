@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.inference.custom.refusal import custom_step_error
+from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.export.preprocessing import describe_preprocessing, list_outer_parts
 from mpidl.inference.export.ranges import read_training_range
@@ -25,7 +26,8 @@ from mpidl.nn import Model
 def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
     """Return the tensors of the module's `state_dict`. Tied weights appear under all their names.
 
-    Warns if the module has state that the safetensors file will not contain.
+    Raises:
+        ConfigError: The module has state that the safetensors file will not contain.
     """
     from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy
     from mpidl.nn.verify.attributes import list_causes
@@ -36,13 +38,14 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
         name: np.asarray(tensor_to_numpy(state[name].to_dense()), order="C") for name in names
     }
     if lost := _find_lost_state(model, state, tensors):
-        logger.warning(
-            f"a new module that loads these weights differs from the trained one in "
-            f"{list_causes(lost)}; mpidl.load(RUN).module has all state. A persistent buffer "
-            "would be exported"
+        refuse_incomplete(
+            "a new module that loads these weights differs from the trained one in "
+            + list_causes(lost),
+            "keep that state in a persistent buffer, or use mpidl.load(RUN).module",
         )
     if wide := [name for name, tensor in tensors.items() if tensor.dtype == np.complex128]:
-        logger.warning(f"safetensors has no complex128: {list_causes(wide)} stored as complex64")
+        what = f"safetensors has no complex128, so it rounds {list_causes(wide)} to complex64"
+        refuse_incomplete(what, "use mpidl.load(RUN).module")
     return tensors | {name: tensors[name].astype(np.complex64) for name in wide}
 
 

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 
 from mpidl.errors import ConfigError
+from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.inference.export.graph import ACTIVITY, BATCH, OPSET, OnnxGraph, Shape, Value
-from mpidl.log import logger
 from mpidl.nn.fields import FieldBatch
 from mpidl.nn.module_interface import HostBatch
 from mpidl.nn.torch.module import TorchModule
@@ -110,9 +110,11 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
         )
     if findings.value_reads:
         line = findings.value_reads[0]
-        logger.warning(f"the ONNX model has a constant for the input values that {line} reads")
+        what = f"the ONNX model has a constant for the input values that {line} reads"
+        refuse_incomplete(what, TENSOR_CODE)
     if findings.changed:
-        logger.warning(f"the ONNX model does not update {list_causes(findings.changed)}")
+        what = f"the ONNX model does not update {list_causes(findings.changed)}"
+        refuse_incomplete(what, f"change state only if self.training is set, {FALLBACK}")
     # A model whose integer inputs are stored with a normalization truncates the normalized values.
     pairs = zip(x.fields or [x.name], _input_dtypes(layer), strict=True)
     inputs = [graph.cast(name, dtype) if x.fields else name for name, dtype in pairs]

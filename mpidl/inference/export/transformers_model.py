@@ -14,9 +14,9 @@ from transformers.core_model_loading import revert_weight_conversion
 from transformers.dynamic_module_utils import custom_object_save
 
 from mpidl.errors import ConfigError
+from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.inference.export.shards import write_shards
 from mpidl.inference.export.unloaded import ParameterReader
-from mpidl.log import logger
 from mpidl.messages import list_names
 
 _BLOCK = re.compile(r".*?\.\d+\.")  # such as "model.layers.3."
@@ -99,7 +99,8 @@ class ModelWriter:
                 "a .safetensors file with --names module",
             )
         if missing := [name for name in shapes if name not in self._tensors]:
-            logger.warning(f"the model lacks {list_names(missing)}, which loading will initialize")
+            what = f"the model lacks {list_names(missing)}, which loading will initialize"
+            refuse_incomplete(what, "export to a .safetensors file with --names module")
 
     def _drop_tied(self, tied: Mapping[str, str]) -> None:
         """Store tied weights once. If any have diverged, store all and disable the tying."""

@@ -132,7 +132,7 @@ def open_record_files(
     """Open files with the options for raw files that apply to records. Collective."""
     plan = options.get("plan", OPEN)
     kinds = {column.kind for column in plan.columns.values()}
-    unknown = sorted(options.keys() - _OPTIONS)
+    unknown = sorted(options.keys() - _OPTIONS - {"by_position"})
     only_selects = bool(kinds) and kinds <= {"id", "drop"}
     if plan.names:
         unknown.append("rename")

@@ -20,7 +20,7 @@ from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.column_units import check_units, list_units
-from mpidl.data.schema.field import Arrays, Field, refuse_other
+from mpidl.data.schema.field import Arrays, Field, check_projections, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
 from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA, is_unnamed
 from mpidl.data.schema.manifest import NAME as MANIFEST
@@ -530,6 +530,7 @@ def open_samples(
             check_units(list_units(manifest.plan), list_units(spec.plan), where, TRAINING_DATA)
             if not (options or {}).get("by_position"):
                 check_planned_step(manifest.plan, spec.plan, where)
+                check_projections(manifest.fields, _name_features(spec), where, TRAINING_DATA)
             names = [field.name for field in spec.features]
             if scored:
                 names = [*spec.field_names, *task.extra_fields]
@@ -588,12 +589,17 @@ def open_as_trained(
             source = cut_series(source, windows, where, targets=scored)
         if options.get("by_position"):
             return source
+        check_projections(source.fields, _name_features(spec), where, TRAINING_DATA)
         grids = spec.grids and _under_source_names(spec, spec.grids, source)
         aligns = aligns and not _has_ambiguous_target(spec)
         classes = spec.target.classes if spec.task == "classification" else 0
         return align_with_model(
             source, grids or None, spec.plan, where, aligns=aligns, classes=classes
         )
+
+
+def _name_features(spec: InputSpec) -> dict[str, FieldSpec]:
+    return {field.name: field for field in spec.features}
 
 
 def _has_ambiguous_target(spec: InputSpec) -> bool:

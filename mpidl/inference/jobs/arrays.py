@@ -123,7 +123,7 @@ class ArrayWork(ChunkWork):
         columns = {name: (a.shape[1:], a.dtype.str) for name, a in first.columns.items()}
         options = {"outputs": self._names, "metrics": self._loss is not None}
         if spec.tiles:  # a resumed job must not mix the results of two tilings
-            options["tiles"] = [*spec.tiles.size, *spec.tiles.margins]
+            options["tiles"] = [*spec.tiles.size, *(spec.tiles.margins or ())]
         about, notes = self.describe(len(samples), self._data, **options, **more)
         labels = spec.target.fields or spec.features  # a rollout predicts its features
         units = {f"value_{f.name}": samples.units.get(f.name, f.units or "") for f in labels}

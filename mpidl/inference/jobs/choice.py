@@ -29,7 +29,6 @@ from mpidl.data.sources.grids.aligning import align_others
 from mpidl.data.sources.layout.origins import describe_origins, list_moving_coordinates
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import (
-    ORIGINS,
     add_grids,
     list_grids,
     load_origins,
@@ -149,7 +148,6 @@ class WorkChooser:
             work = self._open_step_files(paths, resources)
         if not choice.is_custom and is_dataset(paths):
             work.read_origins = lambda: self._read_origins(paths[0], work)
-            work.hides_origins = (paths[0] / ORIGINS).exists()
             work.has_checksums = self._context.on_root(
                 lambda: not load_manifest(paths[0]).in_place, PREPARING, bool
             )
@@ -418,8 +416,15 @@ class WorkChooser:
                 return StepEvaluationWork(
                     predictor, RecordBatches(predictor, files, mapping.template), "records", plan
                 )
-            is_row = bool(columns)
-            return RecordPrediction(predictor, files, mapping, wanted, scored=scored, is_row=is_row)
+            return RecordPrediction(
+                predictor,
+                files,
+                mapping,
+                wanted,
+                scored=scored,
+                is_row=bool(columns),
+                by_position=bool(settings.source.get("by_position")),
+            )
 
 
 def _can_resize_tiles(predictor: Predictor) -> bool:
@@ -446,8 +451,6 @@ def _add_origins(work: ChunkWork, source: Source, spec: InputSpec) -> None:
     work.references = {n: m["reference"] for n, m in source.metadata.items() if "reference" in m}
     work.read_origins = lambda: _with_grids(describe_origins(source, spans), work, source.fields)
     work.moving_coordinates = list_moving_coordinates(source)
-    if places := source.places:
-        work.hides_origins = places.blocks.files.length > 1 or places.windows is not None
 
 
 def _holds_arrays(

@@ -296,14 +296,10 @@ class PredictionJob:
         return store
 
     def _read_sources(self, work: ChunkWork, out: Path) -> SourceColumns | None:
-        """Return the source columns if the output gets them, and otherwise suggest them."""
+        """Return the source columns if the output gets them."""
         settings = self.settings
         is_wanted = settings.ids == "source" or out.suffix in (HDF5, NETCDF, NPZ)
-        if settings.outputs is None or settings.join or (settings.ids and not is_wanted):
-            return None
-        if not is_wanted:
-            if work.hides_origins and not self._has_previewed:
-                logger.notice("--ids source adds the file, row, ids and time of each sample")
+        if settings.outputs is None or settings.join or not is_wanted:
             return None
         origins = work.read_origins() if work.read_origins else None
         if origins is None:

@@ -158,13 +158,9 @@ class GenerationWork(RecordWork):
             yield f"first example: {show_content(coder.decode(prepared.prompt))}"
         else:
             yield describe_example(coder, prepared.prompt, (), show_content)
-        if (messages := self._fields(item).get("messages")) and _has_answer(
-            read_messages(messages)
-        ):
-            if self._began_without_bounds:
-                logger.warning("this job was begun with answers in its prompts (see --restart)")
-            else:
-                yield "a final assistant message is a reference answer, and is not in the prompt"
+        messages = self._fields(item).get("messages")
+        if messages and _has_answer(read_messages(messages)) and not self._began_without_bounds:
+            yield "a final assistant message is a reference answer, and is not in the prompt"
 
     def _count(self, prepared: PromptRequest) -> TokenCounts:
         coder = self._generator.coder

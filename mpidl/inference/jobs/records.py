@@ -17,10 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import create_ops
-from mpidl.comm import launcher
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.record import FileRecord, count_bytes, encode_id
 from mpidl.data.records.template import RecordTemplate, show_content
+from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.sources.image_decoding import ImageReader
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
@@ -32,7 +32,7 @@ from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
-from mpidl.log import logger
+from mpidl.messages import list_names
 from mpidl.nn import CrossEntropy
 from mpidl.pretrained.preview import TokenCounts, describe_classes, describe_example, match_classes
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec
@@ -280,6 +280,7 @@ class RecordPrediction(RecordWork):
         wanted: Names of the outputs to keep; empty for all, and None for an evaluation.
         scored: Compute metrics, for which a classifier needs the input `LABEL`.
         is_row: The fields are numbers that form one vector, the sole argument of `forward`.
+        by_position: Whether a file's classes may have other names than the model's.
     """
 
     def __init__(
@@ -291,6 +292,7 @@ class RecordPrediction(RecordWork):
         *,
         scored: bool,
         is_row: bool = False,
+        by_position: bool = False,
     ) -> None:
         super().__init__(predictor, files, mapping)
         self._is_row = is_row
@@ -302,6 +304,8 @@ class RecordPrediction(RecordWork):
             for path, names in self._file_classes.items()
             if match_classes(names, predictor.class_names)
         }
+        for path in self._file_classes.keys() - self._matched if not by_position else ():
+            _check_unnamed(self._file_classes[path], predictor.class_names, path)
         probed = len(files) if files.can_seek else len(files.head)
         # Imports PyTorch, which generation with a built-in model does not need
         from mpidl.inference.custom.predictions import OutputForms
@@ -355,8 +359,8 @@ class RecordPrediction(RecordWork):
             return
         known = self.predictor.class_names
         if self._began_without_bounds and self._matched:
-            logger.warning("this job was begun with classes that match by position (--restart)")
-        elif self._file_classes:
+            return  # the resumed job matches them by position
+        if self._file_classes:
             lines = (describe_classes(n, known, show_content) for n in self._file_classes.values())
             yield from dict.fromkeys(lines)
         else:
@@ -454,17 +458,30 @@ class _TokenMetrics:
         return Evaluation(loss, int(sums[2]), {"perplexity": perplexity}, -loss)
 
 
+def _check_unnamed(names: Sequence[str], known: Sequence[str], path: Path) -> None:
+    """Reject other class names than the model's, unless either side only numbers its classes."""
+    for side in (names, known):
+        if all(name.removeprefix("LABEL_") == str(number) for number, name in enumerate(side)):
+            return
+    raise DataError(
+        f"has the classes {show_content(list_names(names))}, but the model has {list_names(known)}",
+        file=path,
+        option=BY_POSITION,
+        remedy=f"if they correspond in this order, add {BY_POSITION}",
+    )
+
+
 def _choose_metrics(predictor: Predictor) -> _ClassMetrics | _TokenMetrics:
     kind = predictor.processor.kind if predictor.processor else ""
     if kind == "causal":
         return _TokenMetrics()
     if kind == "classification" and predictor.class_names:
         module = predictor._predictor_source.pretrained
-        if module is not None and module.is_multilabel and not launcher.rank():
-            logger.warning(
-                "the model is a multi-label classifier, but these metrics assume one class per "
-                "record\n  what to do: compute multi-label metrics from the probabilities of "
-                "'mpidl predict'"
+        if module is not None and module.is_multilabel:
+            raise ConfigError(
+                "the metrics of records assume one class each, but the model is multi-label",
+                file=predictor.path,
+                remedy="use 'mpidl predict' without --metrics, and score its probabilities",
             )
         return _ClassMetrics(predictor.class_names)
     raise ConfigError(

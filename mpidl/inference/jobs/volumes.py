@@ -24,7 +24,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.inference.results import spilled
 from mpidl.inference.results.layout import LENGTHS, SIZES
 from mpidl.nn import Loss
-from mpidl.nn.layers.tiled import cut_axis
+from mpidl.nn.layers.tiled import cut_axis, measure_margins
 from mpidl.task import Task
 from mpidl.task.base import fit_sample
 from mpidl.task.classification import Segmentation
@@ -139,6 +139,9 @@ class VolumeWork(ArrayWork):
         assert task.spec.tiles
         size = task.for_model().input_shape[:-1]
         margins = task.spec.tiles.margins if overlaps else (0,) * self._rank
+        if margins is None:
+            model = task.with_skip(self.predictor.model)
+            margins = measure_margins(model, task.input_shape[:-1], size)
         for parts in product(*map(cut_axis, task.input_shape[:-1], size, margins)):
             phases.note_progress()
             corner = tuple(start for start, _ in parts)

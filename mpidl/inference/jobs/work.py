@@ -109,7 +109,6 @@ class ChunkWork(ABC):
             a stored dataset does. The chunks then need no digest of their own.
         read_origins: Returns where the samples come from, if that is known.
         grids: The grids of the data's fields, aligned with the model.
-        hides_origins: Whether the sample number is not simply the row of one file.
         moving_coordinates: The coordinates of a grid that differs between the samples.
         references: The `Field.reference` of each field, once the origins have been read.
         keeps_answers: Whether its stream stores the results of single samples.
@@ -125,7 +124,6 @@ class ChunkWork(ABC):
     joins_chunks = True
     prefetches = has_checksums = False
     read_origins: Callable[[], SampleOrigins | None] | None = None
-    hides_origins = False
     moving_coordinates: tuple[MovingCoordinate, ...] = ()
     references: Mapping[str, Reference] = {}
     grids: Mapping[str, FieldGrid] = MappingProxyType({})

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from itertools import product
 
+import numpy as np
+
 from mpidl.backend import Array
+from mpidl.errors import ConfigError
 from mpidl.nn.layers.skip_path import SkipPath, outer_dtype
 from mpidl.nn.model import Model, ModelBackward
 from mpidl.nn.specs import Shape
+
+NEGLIGIBLE = 1e-5  # a change of an output, relative to the largest one
 
 
 def cut_axis(length: int, size: int, margin: int) -> list[tuple[int, range]]:
@@ -18,21 +24,77 @@ def cut_axis(length: int, size: int, margin: int) -> list[tuple[int, range]]:
     return [(start, range(*borders[n : n + 2])) for n, start in enumerate(starts)]
 
 
+def measure_margins(model: Model | SkipPath, space: Shape, size: Shape) -> Shape:
+    """Return margins that cover the model's receptive field, and at least an eighth of a tile.
+
+    Raises:
+        ConfigError: Such a margin would leave nothing of a tile.
+    """
+    margins = [length // 8 for length in size]
+    for axis, length in enumerate(size):
+        if length == space[axis] or (reach := _measure_reach(model, size, axis)) <= margins[axis]:
+            continue
+        # Pooling gives equal results only if the tiles begin at multiples of its stride.
+        rounded = (-(-reach // multiple) * multiple for multiple in (8, 4, 2, 1))
+        margins[axis] = next((n for n in rounded if 4 * n <= length), reach)
+        if 2 * reach >= length:
+            tile = f"{','.join(map(str, size))}:{min(size) // 8}"
+            raise ConfigError(
+                f"an output depends on inputs that are {reach} or more points away, so tiles of "
+                f"{list(size)} cannot give the result of a whole sample",
+                setting="data.tile_margin",
+                remedy="choose larger tiles; to accept the difference, set data.tile_margin = "
+                f"{min(size) // 8}, or predict with --tile {tile}",
+            )
+    return tuple(margins)
+
+
+def _measure_reach(model: Model | SkipPath, size: Shape, axis: int) -> int:
+    """Return how far a change at either end of an axis of a tile spreads in the outputs."""
+    network = model.model if isinstance(model, SkipPath) else model
+    random = np.random.default_rng(0)
+    shape = (1, *size, model.input_shape[-1])
+
+    def predict(x: np.ndarray) -> np.ndarray:
+        x = (x > 0).astype(np.int64) if network.takes_ids else x.astype(outer_dtype(model))
+        outputs = model.ops.to_host(model.forward(model.ops.to_device(x))[0])
+        return np.moveaxis(outputs.astype(np.float64), 1 + axis, 0).reshape(size[axis], -1)
+
+    inputs = random.normal(size=shape)
+    before = predict(inputs)
+    reach = 0
+    for end in (0, size[axis] - 1):
+        changed = inputs.copy()
+        np.moveaxis(changed, 1 + axis, 0)[end] *= -8
+        change = np.abs(predict(changed) - before).max(axis=1)
+        places = np.flatnonzero(change > NEGLIGIBLE * change.max())
+        reach = max(reach, int(np.abs(places - end).max(initial=0)))
+    return reach
+
+
 class Tiled:
     """A model that runs on one tile at a time, so that its activations are those of a tile.
 
     Args:
         space: The spatial shape of whole samples.
         size: The spatial shape of a tile, which the model must accept.
-        margins: The points at each inner edge of a tile whose outputs are discarded.
+        margins: The points at each inner edge of a tile whose outputs are discarded; None to
+            measure them before the first pass.
     """
 
-    def __init__(self, model: Model | SkipPath, space: Shape, size: Shape, margins: Shape) -> None:
+    def __init__(
+        self, model: Model | SkipPath, space: Shape, size: Shape, margins: Shape | None
+    ) -> None:
         self.model = model
         self.output_shape = (*space, model.output_shape[-1])
         self._size = size
-        self._axes = list(map(cut_axis, space, size, margins))
+        self._margins = margins
         self._space = model.ops.workspace()
+
+    @cached_property
+    def margins(self) -> Shape:
+        """The margin along each axis."""
+        return self._margins or measure_margins(self.model, self.output_shape[:-1], self._size)
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
         """Return the outputs (n, *space, channels), which are valid until the next call."""
@@ -48,7 +110,7 @@ class Tiled:
 
     def list_tiles(self) -> Iterator[list[tuple[slice, ...]]]:
         """Yield the indices of each tile, and of its kept part in the tile and in the batch."""
-        for parts in product(*self._axes):
+        for parts in product(*map(cut_axis, self.output_shape[:-1], self._size, self.margins)):
             taken = (slice(s, s + size) for (s, _), size in zip(parts, self._size, strict=True))
             inner = (slice(kept.start - start, kept.stop - start) for start, kept in parts)
             outer = (slice(kept.start, kept.stop) for _, kept in parts)

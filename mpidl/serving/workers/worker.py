@@ -55,6 +55,7 @@ from mpidl.serving.protocol.messages import (
     unpack_object,
 )
 from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec, check_finite, describe_tensor
+from mpidl.serving.workers.independence import IndependentRequests
 from mpidl.serving.workers.records import Fields, RecordModel
 from mpidl.task import FieldSpec, InputSpec
 
@@ -239,6 +240,7 @@ class ServedModel:
         self.predictor = predictor
         self._load = load
         self._module: ModuleModel | None = None
+        self._requests = IndependentRequests()
         _check_settings(load, predictor)
         self.texts, generation = open_texts(predictor, load)
         describe = self._describe_custom if predictor.is_custom else self._describe_arrays
@@ -328,6 +330,11 @@ class ServedModel:
         Raises:
             MpidlError: The model fails, or an output is not finite or has an unexpected shape.
         """
+        if self._module is not None or self._runs_module:
+            return self._requests.run(batch, self._run_joined)
+        return self._run_joined(batch)
+
+    def _run_joined(self, batch: TensorBatch) -> list[RequestOutputs]:
         if self._module is not None:
             return self._module.run(batch)
         if self._runs_module:  # its layers seed PyTorch's generators from the step

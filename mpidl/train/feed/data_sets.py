@@ -17,6 +17,7 @@ from mpidl.data.loading.loader import Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import open_training
 from mpidl.data.prepare.outliers import warn_of_overflows
+from mpidl.data.schema.field import check_projections
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.mixture import Mixture
@@ -132,6 +133,8 @@ class DataSets:
                 learned = self._read_learned()
             first = self._align(first, learned, "the trained model", is_fine_tuning=True)
         grids = first.manifest.grids or None
+        for other in others:
+            self._check_projection(other, first)
         return [first, *(self._align(other, grids, self._places[0]) for other in others)]
 
     def _align(
@@ -145,6 +148,13 @@ class DataSets:
             grids = structs.replace(grids, aligned_axes=self.config.aligned_axes)
         with self.context.fail_together(f"comparing the coordinates of {reader.folder}"):
             return align_reader(reader, grids, there, is_fine_tuning=is_fine_tuning)
+
+    def _check_projection(self, reader: Reader, first: Reader | Mixture) -> None:
+        if self.config.by_position:
+            return
+        with self.context.fail_together(f"comparing the projection of {reader.folder}"):
+            names = str(reader.folder), self._places[0], "data.by_position = true"
+            check_projections(reader.fields, first.fields, *names)
 
     def prepare_patches(self) -> None:
         """Let a built-in task with tiles train on patches of samples that differ in size."""
@@ -220,6 +230,7 @@ class DataSets:
         self.held_out[split] = reader
         with context.fail_together(f"checking the dataset {place}"):
             reader.check_all_files()  # their first read may follow the whole training
+        self._check_projection(reader, self.train)
         self._check_opened(reader, signed)
         grids = self.train.manifest.grids if spec is None else spec.grids
         reader = self._align(reader, grids or None, "the training data")

@@ -50,6 +50,7 @@ KEPT = (
     *AXES,
     *("data.exact_levels", "data.share_scales", "data.ignore_rare_gaps", "data.use_groups"),
     *("data.legacy_inputs", "data.legacy_seeds", "data.standardize_one_hot"),
+    "data.tile_margin",
     *("sync.recipe", "sync.by_node", "sync.average_every"),
     *("train.loss_per_micro_batch", "train.per_rank_state"),
 )

@@ -130,7 +130,7 @@ def assert_same(actual, expected, tolerance=0.0):
 
 
 def list_warnings(capfd):
-    """Return the warnings since the last call."""
+    """Return the warnings, and the notes on alignments, since the last call."""
     printed = "".join(capfd.readouterr())
     assert "note: warning" not in printed
-    return [line for line in printed.splitlines() if "warning:" in line]
+    return [line for line in printed.splitlines() if "warning:" in line or "note: aligned" in line]

@@ -255,6 +255,11 @@ def align_source(
         result = compare(name)
         source = _with_alignment(source, name, result.alignment)
         findings.include(result)
+    picked = {pick.dimension for pick in picks}
+    for axis in (axis for name in names for axis in source.grid(name).axes):
+        if picked & {axis.name, axis.meaning}:  # the command itself has chosen these positions
+            findings.permuted.discard(repr(axis.name))
+            findings.regions.add(repr(axis.name))
     if not (model and model.by_position):
         findings.check(where, there)
         for name in names:

@@ -66,7 +66,8 @@ class CSource(Exporter):
         sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest, known)
         compiler = verify_source(sources.c, prefix, dtype, predictor, self.samples)
         _write_together([self.path, *self.companions], sources)
-        logger.notice(f"the training range {known.note}")
+        if known.is_sampled or not known.fields:
+            logger.notice(f"the training range {known.note}")
         names = " and ".join(path.name for path in self.companions)
         status = f"verified with {compiler}" if compiler else "not verified"
         return f"{prefix}_predict and {prefix}_jacobian, declared in {names}, {status}"

@@ -94,8 +94,10 @@ def test_predictions_have_the_projection_of_their_input(verb, capfd):
     command(f"{verb} a.nc --feature u --label v {splits} --out data")
     train()
     for data, parallels in (("data/train", [30, 60]), (f"{verb}.nc", [33.3, 45])):
-        command(f"predict run {data} --out p.nc --overwrite")
-        assert ("another map projection" in capfd.readouterr().err) == data.endswith(".nc")
+        is_other = data.endswith(".nc")
+        command(f"predict run {data} --out p.nc --overwrite", int(is_other))
+        assert ("another map projection" in capfd.readouterr().err) == is_other
+        command(f"predict run {data} --out p.nc --overwrite --by-position")
         with h5py.File("p.nc") as file:
             mapping = file[file["value"].attrs["grid_mapping"]].attrs
             assert mapping["standard_parallel"].tolist() == parallels

@@ -62,12 +62,12 @@ def test_netcdf_files_are_joined_and_decoded(tmp_path: Path, context: Any) -> No
     assert list(open_source(paths[:1], variables="rain", dim="lat").read(0, 1)) == ["rain"]
 
 
-@pytest.mark.ci("changes0-'units'.*'degC'.*'K'", "changes2-'lat'")
+@pytest.mark.ci("changes0-'degC'.*'K'", "changes2-'lat'")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"units": "degC"}, "'units'.*'degC'.*'K'"),
+        ({"units": "degC"}, "'degC'.*'K'"),
         ({"epsg": "EPSG:3857"}, "'epsg_code'.*'EPSG:3857'"),
         ({"lat": [10.0, 20.0, 31.0]}, "'lat'"),
     ],

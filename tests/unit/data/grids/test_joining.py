@@ -142,8 +142,9 @@ def test_a_label_without_names_cannot_follow(capfd):
     command("index a.h5 b.h5 --feature t --label q --out data")
     assert "only the order of 'lat'" in list_warnings(capfd)[0]
     command("index a.h5 --feature t --label q --out first")
-    command("index b.h5 --like first --out second")
-    assert "only the order of 'lat'" in list_warnings(capfd)[0]
+    command("index b.h5 --like first --out second", 1)
+    assert "cannot align the order of 'lat'" in capfd.readouterr().err
+    command("index b.h5 --like first --by-position --out second")
     for arrays in map(read, ("data", "second")):
         np.testing.assert_array_equal(arrays["t"], arrays["q"])
     command("index a.h5 b.h5 --feature t --label q --sel t:lat=70:0 --out north", 1)
@@ -370,7 +371,8 @@ def test_nodes_that_edges_refer_to_keep_their_positions(name, dtype, capfd):
     np.testing.assert_array_equal(read("data")["u"], orders)
     assert any("'place'" in text and "by position" in text for text in list_warnings(capfd))
     command(f"{name} 0.h5 --feature u --feature edges --out first")
-    command(f"{name} 1.h5 --like first --out second")
+    command(f"{name} 1.h5 --like first --out second", 1)
+    command(f"{name} 1.h5 --like first --by-position --out second")
     np.testing.assert_array_equal(read("second")["u"], orders[1:])
 
 
@@ -390,7 +392,8 @@ def test_masked_integers_may_index_their_nodes():
         array = xarray.DataArray(order[None], {"place": ("node", order)}, ("time", "node"))
         save(f"{number}.nc", link=array.assign_attrs(missing_value=-1))
     command("shard 0.nc --feature link --out first")
-    command("shard 1.nc --like first --out second")
+    command("shard 1.nc --like first --out second", 1)
+    command("shard 1.nc --like first --by-position --out second")
     np.testing.assert_array_equal(read("second")["link"], links[1:])
 
 

@@ -70,19 +70,28 @@ def test_python_predictions_keep_the_order_of_the_file():
     np.testing.assert_array_equal(run.predict("b.nc"), run.predict("a.nc")[:, ::-1])
 
 
-def test_other_values_and_steps_are_reported(capfd):
+def test_only_another_region_is_accepted(capfd):
     array = weather()
     train_forecast(array)
     expected = predict(t=array).value_t
-    for other, sides in [
-        (array.assign_coords(lat=array.lat + 1), ("61.1", "60.1")),
-        (weather(hours=1), ("1 hours", "6 hours")),
-    ]:
-        actual = predict(t=other).value_t
-        (warning,) = list_warnings(capfd)
-        assert all(side in warning for side in sides)
-        np.testing.assert_array_equal(actual, expected)
-        np.testing.assert_array_equal(actual.lat, other.lat)
+    actual = predict(t=array.assign_coords(lat=array.lat + 1)).value_t
+    (warning,) = list_warnings(capfd)
+    assert "61.1" in warning and "60.1" in warning
+    np.testing.assert_array_equal(actual, expected)
+    np.testing.assert_array_equal(actual.lat, array.lat + 1)
+    others = {"'level'": array.assign_coords(level=array.level - 200), "1 hours": weather(hours=1)}
+    for cause, other in others.items():
+        save("other.nc", t=other)
+        command(f"index other.nc {FORECAST} --out other --overwrite")
+        for line in (
+            "predict run other.nc --out wrong.nc",
+            "evaluate run --data other",
+            "shard other.nc --like data --out wrong",
+        ):
+            command(line, 1)
+            assert cause in capfd.readouterr().err
+        np.testing.assert_array_equal(predict("--by-position", t=other).value_t, expected)
+    assert not list(Path().glob("wrong*"))
 
 
 def test_selections_mean_the_values_of_the_training():
@@ -408,9 +417,9 @@ def test_stations_are_aligned_unless_classes_may_name_them(classes, capfd):
     save("b.nc", u=flipped(array, "station"), kind=labels)
     command("index a.nc --feature u --label kind --out data")
     expected = train("mlp")["loss"]
-    command("index b.nc --like data --out alike")
+    command("index b.nc --like data --out alike", int(classes > 2))
     command("index b.nc --feature u --label kind --out other")
-    for data in ("b.nc", "alike", "other"):
+    for data in ("b.nc", "other") if classes > 2 else ("b.nc", "alike", "other"):
         capfd.readouterr()
         command(f"evaluate run --data {data} --json", int(classes > 2))
         output, messages = capfd.readouterr()

@@ -64,9 +64,13 @@ def test_file_that_would_lose_records_is_rejected(tmp_path, content, term):
 
 
 @pytest.mark.parametrize("name", ["part-00000", "a.txt", "a.jsonl"])
-def test_json_that_is_read_as_text_gets_a_warning(tmp_path, name):
+def test_json_that_would_be_read_as_text_is_rejected(tmp_path, name):
     (path := tmp_path / name).write_text(to_jsonl(draw_rows(2)))
-    assert ("plain text" in str(RecordFiles([path]).notes())) == (not path.suffix)
+    if path.suffix:
+        assert not RecordFiles([path]).notes()
+    else:
+        with raises(DataError, match=".jsonl", file=path):
+            RecordFiles([path]).notes()
 
 
 def test_single_column_may_hold_unquoted_separators(tmp_path):

@@ -85,4 +85,6 @@ def test_a_frame_is_read_as_a_file_is() -> None:
     expected = [[1200, 1, 0, 1, 1, 0, 0], [950, 0, 1, 0, 0, 1, 0], [np.nan, 1, 0, 1, 0, 0, 1]]
     np.testing.assert_array_equal(found.values[:3], expected)
     known: dict[str, Any] = {name: {} for name in ("soil=clay", "price")}
-    assert read_frame(frame, known).columns == ("soil=clay", "price")
+    assert read_frame(frame.drop(1), known).columns == ("soil=clay", "price")
+    with raises(DataError, match="'sand'", column="soil"):
+        read_frame(frame, known)

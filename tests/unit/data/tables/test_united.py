@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -66,15 +65,15 @@ def test_a_column_that_one_file_lacks(files: list[Path]) -> None:
     assert source.fields["features"].columns == ("Temperatur", "Stoff=A", "Stoff=B")
 
 
-def test_numbers_in_another_unit_are_another_column_or_noted(files: list[Path]) -> None:
+def test_numbers_in_another_unit_are_rejected(files: list[Path]) -> None:
     files[1].write_text(ENGLISH.replace("°C", "K"), encoding="utf-8")
     with pytest.raises(DataError) as caught:
         open_source(files[:2], "Ausbeute")
     assert caught.value.column.startswith("Temperatur")
     files[1].write_text("T;y\n[K];[%]\n1,5;2,5\n1,5;2,5\n", encoding="utf-8")
     files[0].write_text("T,y\n[C],[%]\n1.5,2.5\n1.5,2.5\n", encoding="utf-8")
-    notes = open_source(files[:2], "y").notes
-    assert any(re.search(r"'T'.*'K'.*Februar\.csv.*'C'", note) for note in notes)
+    with pytest.raises(DataError, match=r"'T'.*'K'.*Februar\.csv.*'C'"):
+        open_source(files[:2], "y")
 
 
 def test_a_trained_model_knows_a_column_with_its_unit_and_without(files: list[Path]) -> None:
