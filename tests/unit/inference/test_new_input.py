@@ -114,7 +114,7 @@ def test_units_and_stations_of_arrays(suffix, capfd):
             assert cause in refuse(f"{line} {path}", capfd)
         assert cause in refuse(f"predict run a.{suffix} {path} --out wrong.npz", capfd)
         error = refuse(f"predict run {path} --out wrong.npz", capfd)
-        option = re.search(r"--same-unit '.*'|--by-position", error)[0]
+        option = re.search(r"--same-unit \S+|--by-position", error)[0]
         np.testing.assert_array_equal(predict(f"{path} {option}"), expected)
         for model in (mpidl.load("run"), mpidl.load_model("run")):
             with raises(DataError, match=cause):

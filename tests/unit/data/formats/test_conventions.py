@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
+from mpidl.cli.main import main
 from mpidl.data.formats import open_source
 from mpidl.data.sources.variables import to_seconds
 from mpidl.data.storage.hdf5 import h5py
@@ -95,7 +96,7 @@ def test_predictions_have_the_projection_of_their_input(verb, capfd):
     train()
     for data, parallels in (("data/train", [30, 60]), (f"{verb}.nc", [33.3, 45])):
         is_other = data.endswith(".nc")
-        command(f"predict run {data} --out p.nc --overwrite", int(is_other))
+        assert main(["predict", "run", data, "--out", "p.nc", "--overwrite"]) == is_other
         assert ("another map projection" in capfd.readouterr().err) == is_other
         command(f"predict run {data} --out p.nc --overwrite --by-position")
         with h5py.File("p.nc") as file:

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.data.sources.hdf5_discovery import check_alike, examine
+from mpidl.data.sources.source import NO_ROLES
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.raising import raises
@@ -30,9 +31,9 @@ def make(path: Path, place: str, code: int) -> Path:
 def test_other_coordinate_reference_systems_are_refused(tmp_path: Path, place: str) -> None:
     codes = {"a.nc": 4326, "b.nc": 4326, "c.nc": 3857}
     files = [examine(make(tmp_path / name, place, code), []) for name, code in codes.items()]
-    check_alike(files[:2])
+    check_alike(files[:2], (), NO_ROLES)
     with raises(DataError, match="crs.*'PROJCRS", file=tmp_path / "c.nc", column="x"):
-        check_alike(files)
+        check_alike(files, (), NO_ROLES)
 
 
 def test_a_grid_mapping_elsewhere_is_not_followed(tmp_path: Path) -> None:
