@@ -93,7 +93,7 @@ class NotebookProgress(Observer):
 
     def evaluated(self, record: EvaluationRecord) -> None:
         text = record.result.describe()
-        self._lines.append(f"epoch {record.epoch}/{record.epochs}: {record.split} {text}")
+        self._lines.append(f"epoch {record.epoch}/{record.epochs}: validation {text}")
         self._show()
 
     def stopping(self, step: int) -> None:

@@ -69,9 +69,10 @@ def align_reader(
         expected = expected.with_fields({n: _with_channels_of(*grids) for n, *grids in pairs})
     alignments, findings = _compare_dataset(manifest, actual, expected)
     where = str(reader.folder) if reader.copy is None else reader.place
-    if not expected.by_position:
-        check = findings.check_order if is_fine_tuning else findings.check
-        check(where, there, option)
+    if is_fine_tuning and not expected.by_position:
+        findings.check_order(where, there, option)
+    elif not expected.by_position:
+        findings.check(where, there, option, has_one_region=expected.has_one_region)
     if is_root:
         for text in findings.warnings(where, there, option):
             logger.notice(text)

@@ -163,8 +163,9 @@ def check_labeled_values(spec: InputSpec, batch: object, fields: Sequence[FieldS
         remedy = "convert the values; if only the spelling differs, correct attrs['units']"
         raise error.replace(remedy=remedy) from None
     findings = compare_labeled_grids(spec, given)
-    if not (spec.grids or NO_GRIDS).by_position:
-        findings.check("x", TRAINING_DATA, "its plain values")
+    grids = spec.grids or NO_GRIDS
+    if not grids.by_position:
+        findings.check("x", TRAINING_DATA, "its plain values", has_one_region=grids.has_one_region)
     for warning in findings.warnings("x", TRAINING_DATA):
         warn_of_input(spec, warning)
 
@@ -192,10 +193,10 @@ def _select_labeled(batch: object, fields: Sequence[FieldSpec]) -> dict[str, Dat
     return {name: value for name, value in values.items() if isinstance(value, labeled)}
 
 
-def warn_of_input(spec: InputSpec, text: str) -> None:
+def warn_of_input(spec: InputSpec, text: str, key: str = "") -> None:
     """Log a warning about a model's input, which a solver's loop must not repeat."""
-    if text not in spec._given_warnings:
-        spec._given_warnings.add(text)
+    if (key or text) not in spec._given_warnings:
+        spec._given_warnings.add(key or text)
         logger.warning(text)
 
 
@@ -302,7 +303,8 @@ def _encode_categories(
     is_other = ~flags.any(axis=-1)
     unknown = sorted(set(cells[is_other].tolist()) - {"", "nan", "None", "<NA>"})
     if unknown and spec.missing:
-        warn_of_input(spec, f"{name!r} has unknown categories, which count as missing values")
+        text = f"{name!r}: unknown categories, such as {unknown[0][:80]!r}, count as missing values"
+        warn_of_input(spec, text, key=name)
     elif unknown:
         what = (
             f"{name!r} has the category {unknown[0][:80]!r}, which the training data did not have"

@@ -16,7 +16,9 @@ from mpidl.api.inputs.named import as_dataset, as_file, coding_of
 from mpidl.api.inputs.samples import Pair, SampleOptions, read_samples
 from mpidl.comm.context import Context
 from mpidl.data.prepare.matching import fit_to_fields
+from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.field import Field, Statistics, check_field_units
+from mpidl.data.schema.grid_comparison import TRAINING_DATA
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -45,7 +47,8 @@ class TuningReader:
         with context.fail_together("reading x and y"), messages:
             source, coding = self._read_alone(pair, wish, context.alone())
             known = {n: spec for n, f in source.fields.items() if (spec := self._find(n, f))}
-            check_field_units(source.fields, known, "x", "the training data")
+            check_field_units(source.fields, known, "x", TRAINING_DATA)
+            check_units(list_units(source.plan), list_units(self._spec.plan), "x", TRAINING_DATA)
             return source, coding
 
     def _read_alone(
@@ -61,6 +64,7 @@ class TuningReader:
                 known = self._find(name, field)
                 if field.role == "feature" and source.samples and known:
                     _require_shape(field, known)
+                    _require_categories(field, known)
         except DataError:
             if not wish.reading and (result := self._read_as_trained(pair)):  # or its error
                 return result
@@ -119,6 +123,13 @@ def _require_shape(field: Field, spec: FieldSpec, *, agreed: bool = False) -> No
             remedy="give samples of that shape, or train a new model: mpidl.fit",
             agreed=agreed,
         )
+
+
+def _require_categories(field: Field, spec: FieldSpec) -> None:
+    for column, known in zip(field.columns, spec.columns, strict=False):
+        if "=" in known and column.partition("=")[2] != known.partition("=")[2]:
+            what = f"the input {column!r} would take the place of the model's {known!r}"
+            raise DataError(what, where="x", remedy="use the categories of the training data")
 
 
 def _described_as(field: Field, spec: FieldSpec) -> Field:

@@ -243,6 +243,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         aligned_axes: For a model, its value of `data.aligned_axes`.
         by_position: For a model, its value of `data.by_position`. New data may then have another
             order that cannot be aligned.
+        has_one_region: Whether a model has weights for each point, so that it fits no other region.
     """
 
     coordinates: tuple[GridCoordinate, ...] = ()
@@ -252,6 +253,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     links: tuple[AxisLink, ...] | None = None
     aligned_axes: tuple[str, ...] | None = None
     by_position: bool = False
+    has_one_region: bool = False
 
     def __post_init__(self) -> None:
         for link in self.links or ():

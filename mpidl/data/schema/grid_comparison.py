@@ -159,7 +159,8 @@ class GridComparison:
         different: The coordinates with other values.
         equal: The names of the expected coordinates that the aligned grid has too.
         permuted: The keys of `different` whose values differ only in their order.
-        regions: The keys of `different` that a model can follow, such as another region of a map.
+        regions: The keys of `different` that locate another region of a map or a volume.
+        harmless: The keys of `different` that leave the meaning of each position intact.
     """
 
     alignment: GridAlignment = field(default_factory=GridAlignment)
@@ -168,6 +169,7 @@ class GridComparison:
     equal: set[str] = field(default_factory=set)
     permuted: set[str] = field(default_factory=set)
     regions: set[str] = field(default_factory=set)
+    harmless: set[str] = field(default_factory=set)
 
     def include(self, other: GridComparison) -> None:
         """Add the findings of another field, so that a common axis is reported once."""
@@ -175,6 +177,7 @@ class GridComparison:
         self.different = other.different | self.different
         self.permuted |= other.permuted
         self.regions |= other.regions
+        self.harmless |= other.harmless
 
     @property
     def misordered(self) -> Sides:
@@ -201,10 +204,17 @@ class GridComparison:
                 f"axis in {ALIGNED_AXES}",
             )
 
-    def check(self, here: str, there: str, option: str = BY_POSITION) -> None:
-        """Raise DataError for another order, and for other levels, stations or time steps."""
+    def check(
+        self, here: str, there: str, option: str = BY_POSITION, *, has_one_region: bool = False
+    ) -> None:
+        """Raise DataError for another order, and for other levels, stations or time steps.
+
+        Args:
+            has_one_region: Reject another region too.
+        """
         self.check_order(here, there, option)
-        if sides := {n: each for n, each in self.different.items() if n not in self.regions}:
+        accepted = self.harmless if has_one_region else self.harmless | self.regions
+        if sides := {name: each for name, each in self.different.items() if name not in accepted}:
             raise DataError(
                 f"the data differ in {describe_sides(sides, here, there)}",
                 file=here,
@@ -367,27 +377,30 @@ def _compare_coordinates(
             result.equal.add(other)
             continue
         result.different[repr(name)] = _show_sides(actual.array(name), expected.array(other))
+        axes = actual.coordinates[name].axes
         if is_equal(name, possible) or _is_permutation(actual, name, expected.coordinates[other]):
             result.permuted.add(repr(name))
-        elif _is_region(name, actual, expected):
+        elif _is_harmless(name, actual, expected):
+            result.harmless.add(repr(name))
+        elif len(axes) > 1 or (axes and actual.axes[axes[0]].is_direction):
             result.regions.add(repr(name))
     return positions
 
 
-def _is_region(name: str, actual: FieldGrid, expected: FieldGrid) -> bool:
-    """Return whether other values of a coordinate leave the meaning of each position intact."""
+def _is_harmless(name: str, actual: FieldGrid, expected: FieldGrid) -> bool:
+    """Return whether other values of a vector leave the meaning of each position intact."""
     coordinate = actual.coordinates[name]
-    if len(coordinate.axes) != 1:  # a scalar level, or the positions of a curvilinear grid
-        return bool(coordinate.axes)
+    if len(coordinate.axes) != 1:
+        return False
     (number,) = coordinate.axes
-    axis = actual.axes[number]
     own = actual.along(number)
     if own and own is not coordinate and not is_numbering(own):
         return True  # such as the elevation of stations that have names
     if own is coordinate and is_numbering(own) and is_numbering(expected.along(number)):
         return True
-    is_resized = axis.size != expected.shape[number]  # only a model of any points accepts that
-    return axis.is_direction or (is_resized and axis.meaning != "channel")
+    # Only a model of any number of points accepts another size.
+    axis = actual.axes[number]
+    return axis.size != expected.shape[number] and axis.meaning != "channel"
 
 
 def _is_permutation(grid: FieldGrid, name: str, expected: GridCoordinate) -> bool:
@@ -498,7 +511,7 @@ class JoinedGrid(msgspec.Struct):
             difference = replace(result, alignment=GridAlignment(), reordered={}, equal=set())
             self.findings.setdefault("", (where, difference))
             for name in first.coordinates:
-                if repr(name) in result.different.keys() - result.regions:
+                if repr(name) in result.different.keys() - result.regions - result.harmless:
                     self.unaligned.setdefault(name, (where, difference))
         return result
 

@@ -216,6 +216,11 @@ class RunResult:
     test: FinalTest | None = None
     comparison: BaselineComparison | None = None
 
+    @property
+    def _role(self) -> str:
+        """The name of `evaluated_on` in messages: a set that selects the model is no test set."""
+        return "training" if self.evaluated_on == "training" else "validation"
+
     def record(self) -> dict[str, Any]:
         """Return the result as plain values, for --json."""
         nested = ("quality", "test", "comparison")

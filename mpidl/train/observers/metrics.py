@@ -139,7 +139,7 @@ class ProgressObserver(Observer):
     def evaluated(self, record: EvaluationRecord) -> None:
         epoch = f"epoch {record.epoch}/{record.epochs}"
         epoch += f", step {record.step}" if record.mid_epoch else ""
-        self._say(f"{epoch}: {record.split} {record.result.describe()}")
+        self._say(f"{epoch}: validation {record.result.describe()}")
 
     def stopping(self, step: int) -> None:
         self._say(f"asked to stop by a signal: saving at step {step}")

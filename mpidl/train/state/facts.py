@@ -53,6 +53,7 @@ def record_data_facts(parts: Parts, context: Context) -> InputSpec:
             links=links,
             aligned_axes=data.aligned_axes,
             by_position=bool(data.by_position),
+            has_one_region=parts.plan.config.model.name == "mlp",
         )
         spec = replace(spec, grids=grids)
     fields = parts.data.train.manifest.fields.values()

@@ -116,7 +116,7 @@ def test_jobs(terminal, slurm, resume, crash, grid, sweep):
 @checks(LARGE, passes="micro_batches=16", zero="sync.stage=3", tensor="parallel.tensor=2")
 def test_large_models(terminal, passes, zero, tensor):
     for command in (passes, zero, tensor):
-        assert "test accuracy 100.00 %" in terminal.run_pooled(command)
+        assert "validation accuracy 100.00 %" in terminal.run_pooled(command)
 
 
 @pytest.mark.slow

@@ -92,7 +92,10 @@ def exported(run, data):
 
 def query(run, data):
     name = f"{Path.cwd().name}_{run}"
-    command(f"query ../models.toml --model {name} --input {data} --output out.npz --overwrite")
+    options = "--output out.npz --overwrite"
+    if Path("reader.py").exists():
+        options += " --open reader.py:read"
+    command(f"query ../models.toml --model {name} --input {data} {options}")
     return values_of(np.load("out.npz"))
 
 

@@ -70,7 +70,7 @@ def test_a_step_reads_a_table_in_several_ways(modules, capfd):
     train("job.py:Step")
     write_table("b.csv", "p,q,r")
     np.testing.assert_equal(
-        predict("b.csv --format csv --feature q --feature r")["got"], ROWS[:, 1:]
+        predict("b.csv --format csv --feature q --feature r --by-position")["got"], ROWS[:, 1:]
     )
     assert main(["predict", "run", "b.csv", "--format", "csv", "--out", "q.npz"])
     assert "no column 'a'" in capfd.readouterr().err
@@ -92,13 +92,13 @@ def test_a_step_without_stored_columns_takes_them_from_its_dataset(modules, monk
         train("job.py:Step")
     write_table("b.csv", "b,a", ROWS[:, [1, 0]])
     np.testing.assert_equal(predict("b.csv --format csv")["got"], ROWS[:, :2])
-    assert "by position" not in capfd.readouterr().err
     write_table("c.csv", "p,q", ROWS[:, :2])
-    np.testing.assert_equal(predict("c.csv --format csv")["got"], ROWS[:, :2])
-    assert "by position" in capfd.readouterr().err
+    assert main(["predict", "run", "c.csv", "--format", "csv", "--out", "q.npz"])
+    assert "--by-position" in capfd.readouterr().err
+    np.testing.assert_equal(predict("c.csv --format csv --by-position")["got"], ROWS[:, :2])
     command("shard a.csv --label mass --rows 0:4 --out data --overwrite")
-    np.testing.assert_equal(predict("b.csv --format csv")["got"], ROWS[:, [1, 0]])
-    assert "by position" in capfd.readouterr().err
+    assert main(["predict", "run", "b.csv", "--format", "csv", "--out", "q.npz"])
+    np.testing.assert_equal(predict("b.csv --format csv --by-position")["got"], ROWS[:, [1, 0]])
 
 
 def test_a_trained_missing_value_leaves_the_ids_alone(modules):

@@ -109,7 +109,7 @@ def test_units_and_stations_of_arrays(suffix, capfd):
         "Linz": x.assign_coords(station=["Bern", "Linz", "Ulm"]),
     }
     for cause, other in others.items():
-        path = save("other", other)
+        path = save(f"other{len(cause)}", other)
         for line in ("evaluate run --data", "shard --like data --out wrong"):
             assert cause in refuse(f"{line} {path}", capfd)
         assert cause in refuse(f"predict run a.{suffix} {path} --out wrong.npz", capfd)
@@ -176,3 +176,6 @@ def test_unknown_categories_at_each_entrance(imputes, capfd):
     for function in functions:
         with raises(DataError, match="peat"):
             function(new[:3])
+    make_soils().replace("loam", "peat").to_csv("other.csv", index=False)
+    with raises(DataError, match="peat"):
+        mpidl.load("run").fit("other.csv", "load", epochs=1)

@@ -259,9 +259,9 @@ def align_source(
     for axis in (axis for name in names for axis in source.grid(name).axes):
         if picked & {axis.name, axis.meaning}:  # the command itself has chosen these positions
             findings.permuted.discard(repr(axis.name))
-            findings.regions.add(repr(axis.name))
+            findings.harmless.add(repr(axis.name))
     if not (model and model.by_position):
-        findings.check(where, there)
+        findings.check(where, there, has_one_region=bool(model and model.has_one_region))
         for name in names:
             _check_joined(source.metadata.get(name, {}).get("joined"), expected[name])
     source = source.with_notes(findings.warnings(where, there))

@@ -325,7 +325,9 @@ class Planner(NamedTuple):
         profile, known = self.profiles[name], self.choice.of(name)
         if name in self.choice.learned:
             new = list_unknown(profile, plan) if self.roles.missing else []
-            return f"unknown categories, such as {new[0]!r}, count as missing" if new else ""
+            if not new:
+                return ""
+            return WarningText(f"unknown categories, such as {new[0]!r}, count as missing values")
         if plan.kept:
             note = "kept as a field that is no input; to drop it, use --read NAME=drop"
             return "" if self.choice.learned else note

@@ -477,7 +477,7 @@ def test_a_label_file_may_describe_the_same_stations_in_its_own_way(name):
     command("shard a.nc --label-files b.nc --feature u --label v --out data")
     train("mlp")
     other = array.assign_coords(station=array.station + 10)
-    np.testing.assert_array_equal(predict(u=other).value.station, other.station)
+    np.testing.assert_array_equal(predict("--by-position", u=other).value.station, other.station)
     np.testing.assert_array_equal(
         predict(u=flipped(array, "station")).value, predict(u=array).value[:, ::-1]
     )
@@ -499,3 +499,14 @@ def test_numbered_targets_do_not_follow_numbered_sensors():
     command("shard a.nc --feature u --label v --out data")
     train("mlp")
     np.testing.assert_array_equal(predict(u=flipped(array, "sensor")).value, predict(u=array).value)
+
+
+def test_a_dense_model_knows_one_region(capfd):
+    array = weather()
+    save("a.nc", t=array, y=("time", np.linspace(0, 1, len(array))))
+    command("index a.nc --feature t --label y --out data")
+    train("mlp")
+    save("b.nc", t=array.assign_coords(lat=array.lat + 1))
+    command("predict run b.nc --out out.npz", 1)
+    assert "'lat'" in capfd.readouterr().err
+    command("predict run b.nc --out out.npz --by-position")

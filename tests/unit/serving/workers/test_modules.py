@@ -15,6 +15,7 @@ from mpidl.cli.main import main
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError
 from mpidl.serving.protocol.tensors import DTYPES
 from mpidl.serving.server import InferRequest
+from mpidl.serving.workers.independence import IndependentRequests
 from tests.support.raising import raises
 from tests.unit.serving.served import serve
 
@@ -116,7 +117,9 @@ def train(name, settings="", batch=8):
 
 
 @pytest.mark.parametrize("limit", [0, 5])
-def test_generated_requests_are_joined_by_form_and_cut_only_by_batch_size(run, limit):
+def test_generated_requests_are_joined_by_form_and_cut_only_by_batch_size(run, limit, monkeypatch):
+    # The output "rows" depends on the batch, which would make each request run alone.
+    monkeypatch.setattr(IndependentRequests, "run", lambda self, batch, run: run(batch))
     rng = np.random.default_rng(limit)
     requests = [
         rng.integers(-3, 4, (rng.choice([1, 2, 3, 40]), rng.integers(1, 3))).astype(dtype)
@@ -134,6 +137,14 @@ def test_generated_requests_are_joined_by_form_and_cut_only_by_batch_size(run, l
         assert any(out["rows"][0] > len(out["rows"]) for out in responses)
 
     run(test, m=f'path = "net.py:Rows", {JOINING}, options.batch_size = {limit}')
+
+
+def test_requests_run_alone_if_their_rows_affect_each_other(run):
+    async def test(served):
+        responses = await asyncio.gather(*(infer(served, x=X + number) for number in range(20)))
+        assert all(outputs["rows"].tolist() == [2, 2] for outputs in responses)
+
+    run(test, m=f'path = "net.py:Rows", {JOINING}')
 
 
 def test_draws_are_fresh_unless_the_request_names_a_seed(run):

@@ -106,7 +106,7 @@ def test_progress_says_what_happens(capfd: pytest.CaptureFixture[str]) -> None:
     observer.close()
     said = capfd.readouterr().err
     assert re.search(r"1/3.*accuracy 90\.00 %.*loss 0\.2000", said)
-    assert re.search(r"2/3: test loss 0\.2000", said) and re.search("signal.*step 2", said)
+    assert re.search(r"2/3: validation loss 0\.2000", said) and re.search("signal.*step 2", said)
 
 
 @pytest.mark.usefixtures("curves")
