@@ -176,16 +176,18 @@ def test_the_tokenizer_of_the_module_and_the_moving_average(train):
 
 def test_overwriting_leaves_no_stale_weights(train, capsys):
     train(adapter="lora", change="scale")
-    export("out")
+    export("out", 1)
     assert "scale" in capsys.readouterr().err  # a trained parameter outside the model
+    assert not list(Path().glob("*out*"))
+    export("out --incomplete")
     Path("out/notes.txt").touch()
-    export("out --merge", 1)
-    export("out --merge --overwrite --shard-mib 0.3")
-    export("out --merge --overwrite")
+    export("out --merge --incomplete", 1)
+    export("out --merge --incomplete --overwrite --shard-mib 0.3")
+    export("out --merge --incomplete --overwrite")
     names = {file.name for file in Path("out").iterdir()}
     assert {name for name in names if "safetensors" in name} == {"model.safetensors"}
     assert "notes.txt" in names and "adapter_config.json" not in names
-    export("out --overwrite", 1)
+    export("out --incomplete --overwrite", 1)
 
 
 @pytest.mark.parametrize(

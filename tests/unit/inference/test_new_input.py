@@ -12,7 +12,7 @@ import xarray
 
 import mpidl
 from mpidl.cli.main import main
-from mpidl.errors import DataError
+from mpidl.errors import ConfigError, DataError
 from tests.support.raising import raises
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("in_tmp_path")]
@@ -179,3 +179,15 @@ def test_unknown_categories_at_each_entrance(imputes, capfd):
     make_soils().replace("loam", "peat").to_csv("other.csv", index=False)
     with raises(DataError, match="peat"):
         mpidl.load("run").fit("other.csv", "load", epochs=1)
+
+
+def test_an_instance_would_lose_its_gradient_hook():
+    torch = pytest.importorskip("torch")
+    module = torch.nn.Linear(3, 1)
+    x = np.random.default_rng(0).normal(size=(20, 3)).astype(np.float32)
+    handle = module.weight.register_hook(torch.zeros_like)
+    with raises(ConfigError, match="gradient hook"):
+        mpidl.fit(x, x[:, 0], model=module, epochs=1, output="hooked")
+    handle.remove()
+    for output in ("first", "second"):
+        mpidl.fit(x, x[:, 0], model=module, epochs=1, output=output)

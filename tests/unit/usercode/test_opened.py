@@ -65,7 +65,7 @@ def test_only_the_inputs_in_the_project_are_recorded(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_changed_file_is_reported_on_resume_and_in_prediction(capfd, monkeypatch):
+def test_a_changed_file_stops_a_resume_and_a_prediction(capfd, monkeypatch):
     pytest.importorskip("torch")
     helper = "import json\ndef load():\n    with open('settings.json') as file:\n"
     code = {"job.py": JOB, "helper.py": helper + "        return json.load(file)\n"}
@@ -82,5 +82,9 @@ def test_a_changed_file_is_reported_on_resume_and_in_prediction(capfd, monkeypat
     assert main(predicting) == 0 and "warning" not in capfd.readouterr().err
     Path("settings.json").write_text('{"scale": 5}')
     for command in predicting, [*training, "--resume", "--set", "train.epochs=2"]:
-        assert main(command) == 0
+        assert main(command) == 1
+        assert "MPIDL_ACCEPT_FILES=1" in capfd.readouterr().err
+        with monkeypatch.context() as patch:
+            patch.setenv("MPIDL_ACCEPT_FILES", "1")
+            assert main(command) == 0
         assert capfd.readouterr().err.count("reads settings.json") == 1

@@ -148,7 +148,11 @@ def test_classes_of_a_file_are_matched_by_name_or_else_by_position(command, name
     parquet.write_table(
         arrow.table({"text": texts, "label": labels}, metadata=metadata), "in.parquet"
     )
-    assert command("evaluate base --data in.parquet") == command("evaluate base --data in.jsonl")
+    line = "evaluate base --data in.parquet"
+    if names == "xyz":
+        assert "--by-position" in command(line, fails=True)
+        line += " --by-position"
+    assert command(line) == command("evaluate base --data in.jsonl")
 
 
 def test_job_shows_its_input_counts_losses_and_keeps_all_ids(command, capsys):
@@ -197,9 +201,9 @@ def test_packed_texts_get_the_embeddings_of_single_texts(command, name):
 
 
 @pytest.mark.parametrize("kind", ["single", "multi"])
-def test_the_metrics_of_a_multi_label_classifier_get_a_warning(command, capsys, kind):
+def test_the_metrics_of_a_multi_label_classifier_are_refused(command, capsys, kind):
     problem = f"{kind}_label_classification"
     save_tiny(Path("base"), "BertForSequenceClassification", problem_type=problem)
     write_jsonl("in.jsonl", [{"text": text, "label": 1} for text in draw_texts(3)])
-    assert main(["evaluate", "base", "--data", "in.jsonl"]) == 0
-    assert ("one class per record" in capsys.readouterr().err) == (kind == "multi")
+    assert main(["evaluate", "base", "--data", "in.jsonl"]) == (kind == "multi")
+    assert ("one class each" in capsys.readouterr().err) == (kind == "multi")
