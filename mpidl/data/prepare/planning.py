@@ -276,7 +276,7 @@ class _Planner:
         )
         source = cut.with_notes(warn_of_windows(self.as_steps(source), cut, choice.split))
         if (earlier := self._earlier) is not None and not self._by_position:
-            check_step(source, earlier.grids, earlier.plan, self.where, str(choice.like))
+            check_step(source, earlier.grids or None, earlier.plan, self.where, str(choice.like))
         return source
 
     def _note_unused(self, source: Source) -> list[str]:

@@ -53,7 +53,7 @@ def _measure_reach(model: Model | SkipPath, size: Shape, axis: int) -> int:
     """Return how far a change at either end of an axis of a tile spreads in the outputs."""
     network = model.model if isinstance(model, SkipPath) else model
     random = np.random.default_rng(0)
-    shape = (1, *size, model.input_shape[-1])
+    shape = (1, *size, network.input_shape[-1])
 
     def predict(x: np.ndarray) -> np.ndarray:
         x = (x > 0).astype(np.int64) if network.takes_ids else x.astype(outer_dtype(model))
