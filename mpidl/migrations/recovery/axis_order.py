@@ -14,6 +14,7 @@ from mpidl.data.formats import open_source
 from mpidl.data.prepare.recall import Options, recall_options
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from mpidl.log import WarningText
 from mpidl.migrations.recovery.inputs import find_ambiguous_plan
 from mpidl.task import InputSpec
 
@@ -29,7 +30,7 @@ def settle_axis_order(
 ) -> Source:
     """Return the files as the stored --axes reads them, if that is proven to be the trained order.
 
-    Otherwise return `source`, with a note if the order is unknown. See `open_as_planned` for
+    Otherwise return `source`, with a warning if the order is unknown. See `open_as_planned` for
     the other arguments.
     """
     files = find_ambiguous_plan(spec)
@@ -56,7 +57,7 @@ def settle_axis_order(
         f"({', '.join(source.grid(name).names)}). If the files are laid out like the training "
         f"files, add --axes {axes}"
     )
-    return source.with_notes([text])
+    return source.with_notes([WarningText(text)])
 
 
 def _has_trained_order(source: Source, spec: InputSpec, names: Sequence[str]) -> bool:
