@@ -145,6 +145,7 @@ def test_stored_reading_plan_gives_the_same_prediction_table(
     run(capsys, "predict", "runs/orders", "raw/orders-new.csv", "--out", "new.csv")
     (header, *rows), (old_header, *old_rows) = map(read_csv, ("new.csv", "orders-predicted.csv"))
     assert header == old_header
+    del rows[1], old_rows[1]  # its category "pink" is unknown, and counts as a missing value
     for name, column, old in zip(header, np.array(rows).T, np.array(old_rows).T, strict=True):
         if name.startswith("probability"):
             np.testing.assert_allclose(column.astype(float), old.astype(float), atol=1e-5)

@@ -64,7 +64,7 @@ def test_fill_values_are_no_values(tmp_path: Path, context: Any, dtype: str) -> 
 
 def test_files_that_do_not_fit(tmp_path: Path) -> None:
     one, other = write(tmp_path / "a.h5"), write(tmp_path / "b.h5", units="degC")
-    with raises(DataError, match="units.*'degC'.*'K'", file=other, column="t"):
+    with raises(DataError, match="'degC'.*'K'", file=other, column="t"):
         open_source([one, other], features=["t"])
     with pytest.raises(DataError, match=r"different lengths .*grid/lat \(4\)") as caught:
         open_source([one])

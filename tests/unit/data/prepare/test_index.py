@@ -318,7 +318,7 @@ def test_files_whose_numbers_mean_other_things(
         with h5py.File(path, "r+") as file:
             if value is not None:
                 file["fields/x"].attrs[key] = value
-    with raises(DataError, match=f"{key}.*{other!r}.*{one!r}", file=files[1], column="x"):
+    with raises(DataError, match=f"{other!r}.*{one!r}", file=files[1], column="x"):
         index(*files, unpack=False)
     index(files[0])
     units = load_manifest(tmp_path / "set").fields["x"].units

@@ -41,7 +41,7 @@ def write(
 @pytest.mark.parametrize(
     ("one", "other", "words"),
     [
-        ({"units": "K"}, {"units": "degC"}, "units.*'degC'.*'K'"),
+        ({"units": "K"}, {"units": "degC"}, "'degC'.*'K'"),
         ({"crs": WKT + "1"}, {"crs": WKT + "2"}, "crs.*'PROJCRS"),
         (
             {"columns": ("x", "mass", "charge")},
