@@ -27,13 +27,13 @@ from mpidl.data.prepare.matching import (
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
 from mpidl.data.prepare.series_checks import check_snapshots, check_windows
 from mpidl.data.prepare.split_choice import SplitChoice
-from mpidl.data.schema.field import Field
+from mpidl.data.schema.field import Field, check_projections
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, GapRule, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.grids.aligning import (
     align_source,
-    report_step,
+    check_step,
 )
 from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.layout.row_ids import require_same_ids
@@ -229,9 +229,10 @@ class _Planner:
         like = self._choice.like
         if like is None or self._earlier is None or self._by_position:
             return source
+        check_projections(source.fields, self._earlier.fields, self.where, str(like))
         grids = find_grids(find_earlier(like), self._earlier).fields
         steps = self.as_steps(source)
-        aligns = bool(self._earlier.grids)  # a dataset without grids gives only warnings
+        aligns = bool(self._earlier.grids)
         picks = self._choice.plan.picks
         scalars = (field for field in self._earlier.fields.values() if not field.shape)
         classes = next((field.classes for field in scalars if field.role == "label"), None)
@@ -314,12 +315,9 @@ class _Planner:
         )
         if windows.gaps != "ignore":
             check_windows(self.as_steps(source), cut, windows.group, self.where)
-        source = cut
-        if (earlier := self._earlier) is None or self._by_position:
-            return source
-        return report_step(
-            source, earlier.grids or None, earlier.plan, self.where, str(choice.like)
-        )
+        if (earlier := self._earlier) is not None and not self._by_position:
+            check_step(cut, earlier.grids or None, earlier.plan, self.where, str(choice.like))
+        return cut
 
     def _note_unused(self, source: Source) -> list[str]:
         """Return a note for each option without an effect, and on a guessed time axis."""

@@ -6,6 +6,7 @@ A grid describes the last axes of a sample, so that a sliding window has the gri
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Annotated, Any, Literal
@@ -21,6 +22,12 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray
 
 MAX_COORDINATE = 1 << 24  # values; a larger coordinate is neither stored nor aligned
+# The names that mean space even in a field without a channel axis
+DIRECTIONS = re.compile(r"n?[zrsk]|z[cfq]|radius|rho|theta|phi|xi|eta|zeta|position|distance")
+STAGGERED = re.compile(
+    r"([xyzr]|lon|lat|theta|phi|[ijk](?=_|$))"
+    r"(_?([cefghlmnpqstuvw]|p1|(face|edge|node|cell|center|centre)s?|stag(gered)?|half|mid))?"
+)
 AxisNumber = Annotated[int, Meta(ge=0, le=32)]
 Picks = tuple[tuple[AxisNumber, IntSequence], ...]
 
@@ -60,6 +67,13 @@ class GridAxis(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def title(self) -> str:
         return self.picked_as or self.name
+
+    @property
+    def is_direction(self) -> bool:
+        """Whether it runs through space, unlike an axis of levels, bands or stations."""
+        name = self.name.lower()
+        has_usual_name = bool(DIRECTIONS.fullmatch(name) or STAGGERED.fullmatch(name))
+        return self.meaning in ("y", "x") or (self.meaning == "other" and has_usual_name)
 
 
 class GridAlignment(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -229,6 +243,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         aligned_axes: For a model, its value of `data.aligned_axes`.
         by_position: For a model, its value of `data.by_position`. New data may then have another
             order that cannot be aligned.
+        has_one_region: Whether a model has weights for each point, so that it fits no other region.
     """
 
     coordinates: tuple[GridCoordinate, ...] = ()
@@ -238,6 +253,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     links: tuple[AxisLink, ...] | None = None
     aligned_axes: tuple[str, ...] | None = None
     by_position: bool = False
+    has_one_region: bool = False
 
     def __post_init__(self) -> None:
         for link in self.links or ():

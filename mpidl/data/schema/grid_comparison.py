@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, combinations
 from typing import Any
 
@@ -159,6 +159,8 @@ class GridComparison:
         different: The coordinates with other values.
         equal: The names of the expected coordinates that the aligned grid has too.
         permuted: The keys of `different` whose values differ only in their order.
+        regions: The keys of `different` that locate another region of a map or a volume.
+        harmless: The keys of `different` that leave the meaning of each position intact.
     """
 
     alignment: GridAlignment = field(default_factory=GridAlignment)
@@ -166,12 +168,16 @@ class GridComparison:
     different: Sides = field(default_factory=dict)
     equal: set[str] = field(default_factory=set)
     permuted: set[str] = field(default_factory=set)
+    regions: set[str] = field(default_factory=set)
+    harmless: set[str] = field(default_factory=set)
 
     def include(self, other: GridComparison) -> None:
         """Add the findings of another field, so that a common axis is reported once."""
         self.reordered = other.reordered | self.reordered
         self.different = other.different | self.different
         self.permuted |= other.permuted
+        self.regions |= other.regions
+        self.harmless |= other.harmless
 
     @property
     def misordered(self) -> Sides:
@@ -191,14 +197,35 @@ class GridComparison:
                 file=here,
                 where=here,
                 setting=ALIGNED_AXES,
+                option=BY_POSITION,
                 remedy=f"give the data the order of {there}, or use {option} if the order does not "
                 "matter. An axis is aligned only if all fields have its coordinate, and if no "
                 "integer field or class may refer to its positions; if none does, train with the "
                 f"axis in {ALIGNED_AXES}",
             )
 
+    def check(
+        self, here: str, there: str, option: str = BY_POSITION, *, has_one_region: bool = False
+    ) -> None:
+        """Raise DataError for another order, and for other levels, stations or time steps.
+
+        Args:
+            has_one_region: Reject another region too.
+        """
+        self.check_order(here, there, option)
+        accepted = self.harmless if has_one_region else self.harmless | self.regions
+        if sides := {name: each for name, each in self.different.items() if name not in accepted}:
+            raise DataError(
+                f"the data differ in {describe_sides(sides, here, there)}",
+                file=here,
+                where=here,
+                option=BY_POSITION,
+                remedy=f"select or resample the data to match {there}; if the difference is "
+                f"intended, use {option}",
+            )
+
     def warnings(self, here: str, there: str, option: str = BY_POSITION) -> list[str]:
-        """Return a warning on what is aligned, and one on what differs."""
+        """Return a note on what is aligned, and a warning on what differs."""
         texts = []
         if self.reordered:
             sides = describe_sides(self.reordered, here, there)
@@ -212,8 +239,8 @@ class GridComparison:
                     "An axis is aligned only if all fields have its coordinate, and if no integer "
                     "field or class may refer to its positions"
                 )
-            texts.append(text)
-        return [WarningText(text) for text in texts]
+            texts.append(WarningText(text))
+        return texts
 
 
 def describe_sides(sides: Sides, here: str, there: str) -> str:
@@ -350,9 +377,30 @@ def _compare_coordinates(
             result.equal.add(other)
             continue
         result.different[repr(name)] = _show_sides(actual.array(name), expected.array(other))
+        axes = actual.coordinates[name].axes
         if is_equal(name, possible) or _is_permutation(actual, name, expected.coordinates[other]):
             result.permuted.add(repr(name))
+        elif _is_harmless(name, actual, expected):
+            result.harmless.add(repr(name))
+        elif len(axes) > 1 or (axes and actual.axes[axes[0]].is_direction):
+            result.regions.add(repr(name))
     return positions
+
+
+def _is_harmless(name: str, actual: FieldGrid, expected: FieldGrid) -> bool:
+    """Return whether other values of a vector leave the meaning of each position intact."""
+    coordinate = actual.coordinates[name]
+    if len(coordinate.axes) != 1:
+        return False
+    (number,) = coordinate.axes
+    own = actual.along(number)
+    if own and own is not coordinate and not is_numbering(own):
+        return True  # such as the elevation of stations that have names
+    if own is coordinate and is_numbering(own) and is_numbering(expected.along(number)):
+        return True
+    # Only a model of any number of points accepts another size.
+    axis = actual.axes[number]
+    return axis.size != expected.shape[number] and axis.meaning != "channel"
 
 
 def _is_permutation(grid: FieldGrid, name: str, expected: GridCoordinate) -> bool:
@@ -423,7 +471,7 @@ class JoinedGrid(msgspec.Struct):
         findings: By axis, the first place at which it is aligned; under "", the first difference.
         fixed: The meanings of the axes whose positions stay.
         unaligned: By the name of a coordinate, the first place that keeps it in another order
-            than `first`, and the differences there.
+            than `first` or has other levels or stations, and the differences there.
     """
 
     first: FieldGrid
@@ -460,10 +508,10 @@ class JoinedGrid(msgspec.Struct):
         for name, sides in result.reordered.items():
             self.findings.setdefault(name, (where, GridComparison(reordered={name: sides})))
         if result.different and not (is_ragged or self.by_position):
-            difference = GridComparison(different=result.different, permuted=result.permuted)
+            difference = replace(result, alignment=GridAlignment(), reordered={}, equal=set())
             self.findings.setdefault("", (where, difference))
             for name in first.coordinates:
-                if repr(name) in result.permuted:
+                if repr(name) in result.different.keys() - result.regions - result.harmless:
                     self.unaligned.setdefault(name, (where, difference))
         return result
 

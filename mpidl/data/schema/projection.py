@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 
 import numpy as np
 
-from mpidl.log import logger
+from mpidl.errors import DataError
 
 OF_GRID = " of the grid"  # ends the key of a string or a single number
 OF_PROJECTION = " of the projection"  # ends the key of several numbers, which are stored as text
@@ -40,10 +39,13 @@ def read_grid_mapping(reference: Mapping[str, float | str]) -> GridMapping:
     return mapping
 
 
-@lru_cache(16)  # several fields and checks find the same difference
-def warn_of_projection(key: str, here: str, there: str, where: str, origin: str) -> None:
-    """Warn that a parameter of the map projection differs."""
-    logger.shared_warning(
-        f"{where} has another map projection: {key.removesuffix(OF_PROJECTION)} is ({here}), "
-        f"but ({there}) in {origin}; unless that is intended, regrid the data"
+def projection_error(
+    key: str, values: tuple[object, object], where: str, origin: str, option: str
+) -> DataError:
+    """Return the error for a parameter of the map projection that has two `values`."""
+    return DataError(
+        f"has another map projection: {key.removesuffix(OF_PROJECTION)} is ({values[0]}), but "
+        f"({values[1]}) in {origin}",
+        file=where,
+        remedy=f"regrid the data; if the difference is intended, use {option}",
     )

@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
+from mpidl.cli.main import main
 from mpidl.data.formats import open_source
 from mpidl.data.sources.variables import to_seconds
 from mpidl.data.storage.hdf5 import h5py
@@ -94,8 +95,10 @@ def test_predictions_have_the_projection_of_their_input(verb, capfd):
     command(f"{verb} a.nc --feature u --label v {splits} --out data")
     train()
     for data, parallels in (("data/train", [30, 60]), (f"{verb}.nc", [33.3, 45])):
-        command(f"predict run {data} --out p.nc --overwrite")
-        assert ("another map projection" in capfd.readouterr().err) == data.endswith(".nc")
+        is_other = data.endswith(".nc")
+        assert main(["predict", "run", data, "--out", "p.nc", "--overwrite"]) == is_other
+        assert ("another map projection" in capfd.readouterr().err) == is_other
+        command(f"predict run {data} --out p.nc --overwrite --by-position")
         with h5py.File("p.nc") as file:
             mapping = file[file["value"].attrs["grid_mapping"]].attrs
             assert mapping["standard_parallel"].tolist() == parallels
