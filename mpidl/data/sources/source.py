@@ -108,7 +108,7 @@ class Roles:
     by_position: bool = False
     only_labels: bool = False
     fixed_axes: tuple[str, ...] = ()
-    split_by: str = ""
+    split_by: str | None = None
     label_files: tuple[Path, ...] = ()
     skips_unmatched: bool = False
     keeps_empty_rows: bool = False

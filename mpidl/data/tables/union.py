@@ -165,7 +165,7 @@ def _is_read(name: str, roles: Roles) -> bool:
     if plan.kind == "drop" or not (roles.features and roles.labels):
         return plan.kind != "drop"
     series = roles.plan.series or SeriesPlan()
-    named = (*roles.features, *roles.labels, *series.by, *series.order, roles.split_by)
+    named = (*roles.features, *roles.labels, *series.by, *series.order, roles.split_by or "")
     return (
         name in roles.plan.columns
         or bool(match_names([name], dict.fromkeys(named, ""), {}))

@@ -70,9 +70,8 @@ def test_windows_over_the_trajectories_of_several_ranks(has_run, folder, context
             writer.append(u=np.full((1, 4), 100.5 * context.rank + step), **run)
             writer.commit(step=step)
     line = f"shard {folder}/set --feature u --label u --frames 1 --ahead 1 --out {folder}/cut"
-    assert not main((line + " --read run=series" * has_run).split())
-    is_noted = "in their stored order" in " ".join(capfd.readouterr().err.split())
-    assert context.comm.bcast(is_noted) != has_run
+    assert bool(main((line + " --read run=series" * has_run).split())) != has_run
+    assert context.comm.bcast("--rows-as-steps" in capfd.readouterr().err) != has_run
     if has_run:
         with Reader(folder / "cut") as reader:
             windows = reader.read([(0, len(reader))])

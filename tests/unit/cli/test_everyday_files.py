@@ -98,12 +98,13 @@ def write_speeds(name, unit, other="K"):
     Path(name).write_text("\n".join(["speed unused y", f"({unit}) ({other}) (kW)", *rows]))
 
 
-@pytest.mark.parametrize("unit", ["rad/s", "RPM"])
-def test_a_line_with_other_units_gets_one_warning_on_each_route(unit, capsys):
-    def count_warnings(line):
-        assert not main(line.split())
+@pytest.mark.parametrize(("unit", "is_other"), [("rad/s", True), ("revolution/min", False)])
+def test_a_line_with_other_units_stops_each_route(unit, is_other, capsys):
+    def is_refused(line):
+        status = main(line.split())
         err = " ".join(capsys.readouterr().err.split())
-        return err.count(f"warning: column 'speed' is in {unit!r}") + err.count("'unused' is in")
+        assert "'unused' is in" not in err and bool(status) == (f"'speed' is in {unit!r}" in err)
+        return bool(status)
 
     write_speeds("a.txt", "rpm")
     write_speeds("b.txt", unit)
@@ -112,20 +113,18 @@ def test_a_line_with_other_units_gets_one_warning_on_each_route(unit, capsys):
         'data.train = "a"\nmodel.name = "mlp"\noptim.lr = 1e-4\ntrain.global_batch = 20'
     )
     shard = "shard --feature speed --label y"
-    for line in (f"{shard} a.txt --out a", f"{shard} c.txt --out c"):
-        assert not count_warnings(line)
-    status = main(["train", "run.toml", "--set", "train.output=new", "--set", "data.validation=c"])
-    assert bool(status) == ("data.trust_held_out" in capsys.readouterr().err) == (unit != "RPM")
+    trusting = "--set train.output=run --set data.validation=c --set data.trust_held_out=true"
+    for line in (f"{shard} a.txt --out a", f"{shard} c.txt --out c", f"train run.toml {trusting}"):
+        assert not is_refused(line)
     routes = [
         f"{shard} a.txt b.txt --out both",
         "shard c.txt --like a --out like",
-        "train run.toml --set train.output=run --set data.validation=c "
-        "--set data.trust_held_out=true",
+        "train run.toml --set train.output=new --set data.validation=c",
         'train run.toml --set train.output=mixed --set data.train=["a","c"]',
         "predict run c.txt --out file.csv",
         "predict run c --out dataset.csv",
     ]
-    assert [count_warnings(line) for line in routes] == [unit != "RPM"] * len(routes)
+    assert [is_refused(line) for line in routes] == [is_other] * len(routes)
 
 
 def test_a_second_header_is_one_error_whose_remedy_works(capsys):

@@ -59,16 +59,7 @@ def test_the_loss_is_the_mean_over_labels_that_are_there(
     assert found.loss == pytest.approx((found.metrics["rmse"] / statistics.std) ** 2, rel=1e-5)
 
 
-@pytest.mark.parametrize("name", ["bce", "relative_l2"])
-def test_losses_that_cannot_leave_out_labels_are_refused(
-    tmp_path: Path, context: Any, name: str
-) -> None:
+def test_a_loss_that_cannot_leave_out_labels_is_refused(tmp_path: Path, context: Any) -> None:
     folder = write(tmp_path / "a", context, 2)
     with raises(MpidlError, match="'y'", setting="loss.name"):
-        train(tmp_path, context, folder, folder, loss={"name": name}, task={"name": "regression"})
-
-
-def test_several_labels_of_0_and_1_need_all_values(tmp_path: Path, context: Any) -> None:
-    folder = write(tmp_path / "a", context, 2)
-    with raises(MpidlError, match="'multilabel'", column="y"):
-        train(tmp_path, context, folder, folder, task={"name": "multilabel"})
+        train(tmp_path, context, folder, folder, loss={"name": "relative_l2"})

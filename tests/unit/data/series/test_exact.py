@@ -75,10 +75,8 @@ def test_series_that_a_model_does_not_know_stay_separate(tmp_path):
     source = open_source([path], plan=read_words(["site=series"]))
     known = {name: {} for name in source.fields["features"].columns}
     new = write(tmp_path / "b.csv", site=[*"ccdd"], x=levels(4))
-    assert order_steps(open_source([new], known=known, plan=source.plan), "").stops.tolist() == [
-        2,
-        4,
-    ]
+    unknown = open_source([new], known=known, plan=source.plan, keeps_bad_cells=True)
+    assert order_steps(unknown, "").stops.tolist() == [2, 4]
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])
@@ -212,5 +210,6 @@ def test_types_of_pandas():
     assert arrays["features"].tolist() == [[1, 0, 1, 0], [0, 1, 1, 0], [0, 1, 0, 1], [0, 1, 0, 1]]
     assert arrays["label"].tolist() == [60, 120, 180, 270]
     assert source.values("month").tolist() == [p.start_time.timestamp() for p in frame["month"]]
-    again = read_table(FrameTable(frame), Roles(known={"grade=1": {}}, plan=source.plan), "x")
+    known = {"grade=1": {}, "grade=2": {}}
+    again = read_table(FrameTable(frame), Roles(known=known, plan=source.plan), "x")
     assert list(again.keys) == ["", "1234567", "2", "3"]

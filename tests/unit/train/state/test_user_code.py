@@ -76,13 +76,16 @@ def test_changes_of_a_custom_dataset_are_reported_or_refused(monkeypatch):
     assert not read_meta(1).sample_hashes
 
 
-def test_changes_around_a_custom_step_are_reported_or_refused(capsys):
+def test_changes_around_a_custom_step_are_reported_or_refused(capsys, monkeypatch):
     train(STEP, overwrite=True)
     with raises(ConfigError, setting="model.start"):
         train(f"{STEP} model.start=1.0")
     with raises(ConfigError, setting="model.frozen"):
         train(f"{STEP} model.frozen=['other']")
     Path("scale.txt").write_text("2")
+    with raises(ConfigError, "scale.txt"):
+        train(STEP)
+    monkeypatch.setenv("MPIDL_ACCEPT_FILES", "1")
     with prepared(STEP) as trainer:
         assert "scale.txt" in capsys.readouterr().err and "has changed" not in trainer.said
     with ShardWriter("other", overwrite=True) as writer:
