@@ -149,7 +149,8 @@ def test_volumes_of_several_sizes_are_predicted_without_a_split(tmp_path):
     data, run = f"{tmp_path}/data", f"{tmp_path}/run"
     mpidl(1, "index", *files, "--sample-per=file", "--feature=x", "--label=y", f"--out={data}")
     (tmp_path / "run.toml").write_text(
-        f'data = {{train = "{data}", tile = [8, 8]}}\naugment.patch.size = [8, 8]\n'
+        f'data = {{train = "{data}", tile = [8, 8], tile_margin = 1}}\n'
+        "augment.patch.size = [8, 8]\n"
         f'model = {{name = "unet", size = "tiny"}}\n'
         f'train = {{epochs = 1, global_batch = 3, output = "{run}"}}\n'
     )

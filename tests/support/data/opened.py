@@ -25,6 +25,8 @@ def frame(path):
         if name == "bins":
             edges = [int(cell.split()[-1]) - 1 for cell in table[name]]
             table[name] = pandas.cut(edges, [0, 5, 10, 15])
+        elif name == "numbered":  # pandas restores only categories of strings
+            table[name] = table[name].astype("Int64").astype("category")
         elif name == "swapped":
             table[name] = table[name].to_numpy().astype(table[name].dtype.newbyteorder(">"))
         elif name == "swapped_cells":

@@ -36,10 +36,13 @@ def test_each_word_is_a_feature(table: Path) -> None:
 
 def test_a_trained_model_finds_its_words_in_another_table(table: Path) -> None:
     table.write_text("depth,name,soil\n5,x,sand\n6,y,peat\n")
-    source = open_source([table], known={name: {} for name in COLUMNS})
+    known = {name: {} for name in COLUMNS}
+    with raises(DataError, match="line 3 has 'peat'", column="soil"):
+        open_source([table], known=known)
+    table.write_text("depth,name,soil\n5,x,sand\n6,y,clay\n")
+    source = open_source([table], known=known)
     order = [source.fields["features"].columns.index(name) for name in COLUMNS]
-    assert source.read(0, 2)["features"][:, order].tolist() == [[0, 1, 5], [0, 0, 6]]
-    assert any("such as 'peat'" in note for note in source.notes)
+    assert source.read(0, 2)["features"][:, order].tolist() == [[0, 1, 5], [1, 0, 6]]
 
 
 def test_missing_words_are_missing_values(table: Path) -> None:

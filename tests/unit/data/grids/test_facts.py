@@ -130,7 +130,7 @@ def test_outputs_follow_the_stored_links(monkeypatch, capfd):
     for name in ("link_axes", "match_sizes", "describe_unknown_target"):
         monkeypatch.delattr(f"mpidl.inference.results.guessed_grids.GuessedGrids.{name}")
     save("b.nc", u=array.assign_coords(lat=array.lat + 1))
-    np.testing.assert_array_equal(predict("b.nc").value.lat, array.lat + 1)
+    np.testing.assert_array_equal(predict("b.nc --by-position").value.lat, array.lat + 1)
 
 
 @pytest.mark.ci("ijk-ijk-v")
