@@ -34,6 +34,7 @@ def test_each_word_is_a_feature(table: Path) -> None:
     assert named.fields["features"].columns == COLUMNS[:2]
 
 
+@pytest.mark.core
 def test_a_trained_model_finds_its_words_in_another_table(table: Path) -> None:
     table.write_text("depth,name,soil\n5,x,sand\n6,y,peat\n")
     known = {name: {} for name in COLUMNS}

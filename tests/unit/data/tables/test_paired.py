@@ -137,6 +137,19 @@ def test_a_copy_with_a_gap_is_no_label(shell):
     np.testing.assert_allclose(read_all("data")["label"], Y, rtol=1e-6)
 
 
+@pytest.mark.core
+@pytest.mark.parametrize("is_key", [True, False])
+def test_an_index_that_may_have_been_reset_needs_an_option(shell, is_key):
+    order = np.random.default_rng(1).permutation(len(X))
+    FEATURES.to_csv("x.csv")
+    pandas.DataFrame({"t": Y[order] if is_key else Y}, index=order).to_csv("y.csv")
+    command = "shard x.csv --label-files y.csv --label t --out data"
+    message = shell(command, fails=True)
+    option = re.search(r"--read \S+=id" if is_key else "--by-position", message)[0]
+    shell(f"{command} {option}")
+    assert_paired()
+
+
 def test_other_lengths_are_rejected(shell):
     write("x.csv", FEATURES)
     write("y.csv", {"t": Y[1:]})
