@@ -95,7 +95,7 @@ class UnitConverter:
         ]
         self._target_scales: list[Array] = []
         self._target_shape = spec.target.shape
-        if isinstance(task, Regression) and not task._target_log:
+        if isinstance(task, Regression) and not (task._target_log or task._target_limits):
             label, *others = spec.target.fields
             if others or not _is_transposed(label):
                 self._target_scales = [self.ops.to_device(row[None]) for row in task.scales]

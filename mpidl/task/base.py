@@ -33,6 +33,7 @@ from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.losses.base import WeightedLoss, squeeze
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
+from mpidl.task.limits import Projection
 from mpidl.task.log_metrics import MedianRelativeError, mark_as_log
 from mpidl.task.log_scale import LogScale
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
@@ -388,10 +389,18 @@ class Task(ABC):
         """
         return None
 
+    @property
+    def _target_limits(self) -> Projection | None:
+        """The last stage of a prediction, in the data's units; None without `task.limits`."""
+        limits = self.spec.target.limits
+        return limits.make_projection(self.dtype) if limits else None
+
     def _to_data_units(self, outputs: np.ndarray) -> np.ndarray:
         """Convert a block of host outputs to float64 predictions."""
-        restored: np.ndarray = self._restore_block(outputs)
-        return self._target_log.invert(restored) if self._target_log else restored
+        values: np.ndarray = self._restore_block(outputs)
+        if self._target_log:
+            values = self._target_log.invert(values)
+        return self._target_limits.apply(values) if self._target_limits else values
 
     def _list_linear_targets(self) -> set[str]:
         """Return the names in the keys of metrics to which `data.log` does not apply."""

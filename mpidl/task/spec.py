@@ -30,6 +30,7 @@ from mpidl.models.arguments import FieldShapes
 from mpidl.nn.module_interface import ModuleInterface, PackedOutputs, TargetForm
 from mpidl.nn.specs import Shape as Shape
 from mpidl.task.conventions import USUAL_CONVENTIONS, Conventions
+from mpidl.task.limits import TargetLimits
 from mpidl.task.log_scale import FittedLog, LogScale, join_logs
 from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms, fill_forward, find_imputed
 
@@ -257,6 +258,7 @@ class TargetSpec(msgspec.Struct, frozen=True):
         class_names: Names of the classes, if the labels were strings in the source files.
         shape: Shape of the continuous targets of one sample, with all fields concatenated.
         weights: The values of `data.spatial_weights`.
+        limits: The values of `task.limits`.
     """
 
     fields: tuple[FieldSpec, ...] = ()
@@ -264,6 +266,7 @@ class TargetSpec(msgspec.Struct, frozen=True):
     class_names: tuple[str, ...] | None = None
     shape: Shape = ()
     weights: SpatialWeights | UnsetType = UNSET
+    limits: TargetLimits | UnsetType = UNSET
 
     @property
     def names(self) -> str:

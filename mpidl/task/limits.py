@@ -1,0 +1,151 @@
+"""The physical limits of `task.limits`: bounds of targets, and groups with a fixed sum.
+
+They are the last stage of a prediction, in the data's units. The training loss does not see them,
+so that a network never stalls at a bound, and noisy labels may lie beyond one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+import msgspec
+import numpy as np
+from numpy.typing import DTypeLike, NDArray
+
+from mpidl.backend import Array
+from mpidl.comm.transport import array_module
+from mpidl.task.log_scale import Doubles
+
+LIMITS = "task.limits"
+
+
+class FixedSum(msgspec.Struct, frozen=True):
+    """Target channels that add up to `total` at each point.
+
+    What their predictions lack is divided among them in proportion to the variance of their errors,
+    which is `variance + growth * prediction**2`. A trace species therefore keeps its precision.
+
+    Attributes:
+        variance: Positive, for each of `channels`.
+        growth: 0 unless the channel has a logarithmic scale.
+    """
+
+    channels: tuple[int, ...]
+    total: float
+    variance: tuple[float, ...]
+    growth: tuple[float, ...]
+
+
+class TargetLimits(msgspec.Struct, frozen=True):
+    """The stored limits of a model.
+
+    Attributes:
+        lower: For each target channel; None if it has no such bound.
+        sums: No channel is in two of them, and each total can be reached within the bounds.
+    """
+
+    lower: tuple[float | None, ...]
+    upper: tuple[float | None, ...]
+    sums: tuple[FixedSum, ...] = ()
+
+    @property
+    def bounds(self) -> tuple[Doubles, Doubles]:
+        """`lower` and `upper`, with infinities in place of None."""
+        lower = [-np.inf if bound is None else bound for bound in self.lower]
+        upper = [np.inf if bound is None else bound for bound in self.upper]
+        return np.array(lower, np.float64), np.array(upper, np.float64)
+
+    @lru_cache(maxsize=16)  # noqa: B019 (it is read for every batch)
+    def make_projection(self, dtype: DTypeLike) -> Projection:
+        """Return the projection whose results keep the bounds after rounding to `dtype`."""
+        lower, upper = self.bounds
+        # A bound such as 0.1 is no float32, so its neighbor on the inside takes its place.
+        inner_lower, inner_upper = _round_up(lower, dtype), -_round_up(-upper, dtype)
+        has_room = inner_lower <= inner_upper
+        lower = np.where(has_room, inner_lower, lower)
+        upper = np.where(has_room, inner_upper, upper)
+        # The bounds that a sum implies keep its terms finite, however far a network extrapolates.
+        for group in self.sums:
+            members = list(group.channels)
+            lows, highs = lower[members], upper[members]
+            for index, channel in enumerate(members):
+                lower[channel] = max(lows[index], group.total - np.delete(highs, index).sum())
+                upper[channel] = min(highs[index], group.total - np.delete(lows, index).sum())
+        return Projection(lower, upper, self.sums)
+
+
+@np.errstate(over="ignore")
+def _round_up(values: Doubles, dtype: DTypeLike) -> Doubles:
+    rounded = values.astype(dtype)
+    above = np.nextafter(rounded, rounded.dtype.type(np.inf))
+    return np.asarray(np.where(rounded < values, above, rounded), np.float64)
+
+
+@dataclass(frozen=True)
+class Projection:
+    """Moves float64 predictions (..., channels) to the nearest ones within their limits.
+
+    It first clips all channels. Each member c of a sum then becomes clip(c + shift * weight), with
+    the one shift for which the members add up to the total.
+
+    Attributes:
+        lower: (channels,), possibly -inf.
+        upper: (channels,), possibly inf.
+    """
+
+    lower: Doubles
+    upper: Doubles
+    sums: tuple[FixedSum, ...]
+
+    def apply(self, values: Array) -> Array:
+        """Return the limited values of a host or device array. NaN stays NaN."""
+        xp = array_module(values)
+        lower, upper = xp.asarray(self.lower), xp.asarray(self.upper)
+        limited: Array = xp.minimum(xp.maximum(values, lower), upper)
+        for group in self.sums:
+            members = list(group.channels)
+            clipped = limited[..., members]
+            weights, shift, _ = self._find_shift(group, clipped)
+            moved = clipped + shift * weights
+            limited[..., members] = xp.minimum(xp.maximum(moved, lower[members]), upper[members])
+        return limited
+
+    def _find_shift(self, group: FixedSum, clipped: Array) -> tuple[Array, Array, Array]:
+        """Return the members' weights, the shift (..., 1), and which members reach no bound."""
+        xp = array_module(clipped)
+        members = list(group.channels)
+        weights = xp.asarray(group.variance) + xp.asarray(group.growth) * clipped * clipped
+        deficit = group.total - clipped.sum(axis=-1, keepdims=True)
+        rises = deficit >= 0
+        lower, upper = xp.asarray(self.lower[members]), xp.asarray(self.upper[members])
+        room = xp.where(rises, upper - clipped, clipped - lower)
+        # A member that runs out of room leaves the rest of its share to the others. The size of
+        # the shift only grows, so each round stops a further member or is the last.
+        size = xp.zeros_like(deficit)
+        is_free = room > 0
+        for _ in members:
+            free_weight = xp.where(is_free, weights, 0.0).sum(axis=-1, keepdims=True)
+            rest = abs(deficit) - xp.where(is_free, 0.0, room).sum(axis=-1, keepdims=True)
+            size = xp.maximum(size, rest / xp.where(free_weight > 0, free_weight, xp.inf))
+            was_free, is_free = is_free, room > size * weights
+            if (was_free == is_free).all():
+                break
+        return weights, xp.where(rises, size, -size), is_free
+
+    def pull(self, values: Doubles, gradient: NDArray[np.floating]) -> Doubles:
+        """Return the gradient with respect to `values`, given that of `apply(values)`."""
+        pulled = np.array(gradient, np.float64)
+        limited = np.clip(values, self.lower, self.upper)
+        for group in self.sums:
+            members = list(group.channels)
+            clipped = limited[..., members]
+            weights, shift, is_free = self._find_shift(group, clipped)
+            shares = np.where(is_free, weights, 0.0)
+            total = shares.sum(axis=-1, keepdims=True)
+            shares /= np.where(total > 0, total, 1.0)
+            outer = pulled[..., members]
+            centered = outer - (shares * outer).sum(axis=-1, keepdims=True)
+            slopes = 1 + 2 * shift * np.array(group.growth) * clipped
+            pulled[..., members] = np.where(is_free, centered * slopes, 0.0)
+        return np.where((values > self.lower) & (values < self.upper), pulled, 0.0)
