@@ -76,6 +76,24 @@ class ChainOutputs(NamedTuple):
     output_sign: Floats | None = None
 
 
+class ChainLimits(NamedTuple):
+    """The `Projection` of `task.limits`, repeated for each point of a field.
+
+    Attributes:
+        lower: (outputs,), possibly -inf.
+        sum_start: (sums + 1,) the place of each fixed sum in the arrays of members.
+        sum_member: The output of each member.
+    """
+
+    lower: Floats
+    upper: Floats
+    sum_total: Floats | None = None
+    sum_start: Positions | None = None
+    sum_member: Positions | None = None
+    sum_variance: Floats | None = None
+    sum_growth: Floats | None = None
+
+
 @dataclass(frozen=True)
 class DenseChain:
     """A whole model, from raw inputs to predictions.
@@ -96,6 +114,7 @@ class DenseChain:
     skip: SkipArrays | None
     steps: Sequence[ChainStep]
     outputs: ChainOutputs
+    limits: ChainLimits | None
     result: Literal["values", "softmax", "sigmoid"]
 
     @property
@@ -113,6 +132,8 @@ class DenseChain:
     def list_arrays(self) -> dict[str, NDArray[np.number]]:
         """Return int64 or float64 copies of the arrays around the layers, by their names in C."""
         arrays = self.inputs._asdict() | self.outputs._asdict()
+        if self.limits:
+            arrays |= self.limits._asdict()
         if self.skip:
             arrays |= {f"skip_{name}": array for name, array in self.skip._asdict().items()}
         return {
@@ -143,8 +164,14 @@ def check_chain_task(units: UnitConverter) -> None:
         raise NotAChainError("it takes integer ids")
 
 
-def describe_chain(units: UnitConverter, steps: Sequence[ChainStep]) -> DenseChain:
-    """Describe a model that has passed `check_chain_task`, given the result of `list_steps`."""
+def describe_chain(
+    units: UnitConverter, steps: Sequence[ChainStep], dtype: str = "float64"
+) -> DenseChain:
+    """Describe a model that has passed `check_chain_task`, given the result of `list_steps`.
+
+    Args:
+        dtype: Predictions keep their limits after rounding to this type, and to the model's.
+    """
     task = units.task
     fitted = task.spec.fitted
     shape = task.spec.packed.prediction_shape if task.spec.packed else units.model.output_shape
@@ -157,6 +184,7 @@ def describe_chain(units: UnitConverter, steps: Sequence[ChainStep]) -> DenseCha
         skip=fitted.skip.unpack() if fitted.skip else None,
         steps=steps,
         outputs=_describe_outputs(task, math.prod(shape)),
+        limits=_describe_limits(task, math.prod(shape), dtype),
         result=_RESULTS[type(task)],
     )
 
@@ -242,3 +270,22 @@ def _describe_outputs(task: Task, count: int) -> ChainOutputs:
     if log := task._target_log:
         by_channel += [log.thresholds, log.signs]
     return ChainOutputs(position, *(np.resize(each, count).astype(float) for each in by_channel))
+
+
+def _describe_limits(task: Task, count: int, dtype: str) -> ChainLimits | None:
+    if not (stored := task.spec.target.limits):
+        return None
+    projection = stored.make_projection(np.float32 if dtype == "float32" else task.dtype)
+    limits = ChainLimits(np.resize(projection.lower, count), np.resize(projection.upper, count))
+    if not projection.sums:
+        return limits
+    points = range(0, count, len(projection.lower))
+    groups = [group for _ in points for group in projection.sums]
+    members = [np.add(group.channels, first) for first in points for group in projection.sums]
+    return limits._replace(
+        sum_total=np.array([group.total for group in groups], np.float64),
+        sum_start=np.cumsum([0, *map(len, members)]),
+        sum_member=np.concatenate(members),
+        sum_variance=np.concatenate([group.variance for group in groups], dtype=np.float64),
+        sum_growth=np.concatenate([group.growth for group in groups], dtype=np.float64),
+    )

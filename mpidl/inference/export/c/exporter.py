@@ -52,15 +52,15 @@ class CSource(Exporter):
         if predictor.meta.quantized is not None:
             what = "a quantized model cannot be exported to C or ONNX"
             raise ConfigError(what, file=predictor.path, remedy="export the original run")
+        dtype = "float64" if self.input_dtype == AUTO else self.input_dtype
         try:
-            chain = _describe(predictor)
+            chain = _describe(predictor, dtype)
         except NotAChainError as error:
             raise ConfigError(
                 f"for a C file, the model must be a small chain of dense layers, but {error}",
                 file=predictor.path,
                 remedy=f"export it to ONNX, by naming the file {self.path.with_suffix('.onnx')}",
             ) from None
-        dtype = "float64" if self.input_dtype == AUTO else self.input_dtype
         prefix = choose_prefix(self.path.stem)
         known = read_training_range(predictor)
         sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest, known)
@@ -95,7 +95,7 @@ def _write_together(paths: Sequence[Path], texts: Iterable[str]) -> None:
                 partial_path(path).unlink()
 
 
-def _describe(predictor: Predictor) -> DenseChain:
+def _describe(predictor: Predictor, dtype: str) -> DenseChain:
     model = predictor.model
     units = UnitConverter(predictor.task, model)
     check_chain_task(units)
@@ -116,7 +116,7 @@ def _describe(predictor: Predictor) -> DenseChain:
         steps = without_sigmoid(steps)
     elif units.spec.meaning.returns_probabilities and units.spec.task == "classification":
         raise NotAChainError("it returns probabilities in place of logits")
-    chain = describe_chain(units, steps)
+    chain = describe_chain(units, steps, dtype)
     if (stack := plan_stack(chain)[1]) > MAX_STACK_BYTES:
         sizes = f"{stack / 1024:,.1f} KiB of stack (limit: {MAX_STACK_BYTES >> 10} KiB)"
         raise NotAChainError(f"its inputs and layers need {sizes}")

@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpidl.inference.chain.description import DenseChain
+from mpidl.inference.chain.description import DenseChain, Positions
 from mpidl.inference.export.ranges import Limits
 from mpidl.task import InputSpec
 from mpidl.task.columns import name_elements, name_predicted_values
+from mpidl.task.limits import TargetLimits
 from mpidl.task.spec import CUSTOM_LOSS
 
 MAX_PREFIX = 30
@@ -80,7 +81,25 @@ def name_output_indices(prefix: str, spec: InputSpec, chain: DenseChain) -> list
     else:
         elements = name_elements(spec, target.fields)
     note = "" if chain.result == "values" else ", a probability"
-    return _name_indices(f"{prefix}_OUT", elements, [note] * count)
+    notes = [note] * count
+    if target.limits:
+        notes = _describe_limits(target.limits, chain.outputs.position)
+    return _name_indices(f"{prefix}_OUT", elements, notes)
+
+
+def _describe_limits(limits: TargetLimits, position: Positions) -> list[str]:
+    """Return a note on the limits of each prediction, in the caller's order."""
+    notes = [""] * len(position)
+    for output, index in enumerate(position):
+        point, channel = divmod(output, len(limits.lower))
+        if (lower := limits.lower[channel]) is not None:
+            notes[index] += f", at least {lower:.15g}"
+        if (upper := limits.upper[channel]) is not None:
+            notes[index] += f", at most {upper:.15g}"
+        for number, group in enumerate(limits.sums, 1 + point * len(limits.sums)):
+            if channel in group.channels:
+                notes[index] += f", in group {number}, which sums to {group.total:.15g}"
+    return notes
 
 
 def _name_indices(

@@ -27,6 +27,7 @@ from mpidl.log import logger
 from mpidl.nn.verify.compare import FLOAT32_TOLERANCE, Batch
 from mpidl.task import Task
 from mpidl.task.custom_loss import CustomLossTask
+from mpidl.task.limits import Projection
 from mpidl.task.regression import Regression
 from mpidl.task.transforms import find_imputed
 
@@ -187,5 +188,23 @@ def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
         return [probabilities - margin, probabilities + margin]
     outputs = outputs.reshape(-1, *task.shape)
     bounds = [task._to_data_units(outputs + error) for error in (-margin, margin)]
+    if task._target_limits and task._target_limits.sums:
+        bounds = _bound_sums(task, task._target_limits, outputs, margin)
     label, *others = task.spec.target.fields
     return bounds if others else list(map(label.from_model, bounds))
+
+
+def _bound_sums(task: Task, limits: Projection, outputs: Floats, margin: float) -> list[Floats]:
+    """Return `_bound` for a task with fixed sums, whose members pass errors on to each other."""
+    ends = [task._restore_block(outputs + error) for error in (-margin, margin)]
+    if task._target_log:
+        ends = list(map(task._target_log.invert, ends))
+    low, high = np.clip(ends, limits.lower, limits.upper)
+    for group in limits.sums:
+        members = list(group.channels)
+        errors = (high - low + np.spacing(abs(high)))[..., members]
+        slack = 2 * errors.sum(axis=-1, keepdims=True) + 2 * np.spacing(abs(group.total))
+        exact = task._to_data_units(outputs)[..., members]
+        low[..., members] = exact - slack
+        high[..., members] = exact + slack
+    return [low, high]
