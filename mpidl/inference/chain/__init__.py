@@ -1,5 +1,6 @@
-"""Models that are a chain of dense layers.
+"""Dense networks, with the chain of transforms around them.
 
-`description` reduces such a model and its transforms to flat arrays. `compiled` runs them in one C
-call for `load_model`, and `mpidl.inference.export.c` writes them as source code.
+`graph` describes such a network, and `layers` builds that graph from mpidl's layers. `description`
+adds the transforms as flat arrays. `mpidl.inference.export.c` writes the result as source code. If
+the network does not branch, `compiled` runs it in one C call for `load_model`.
 """

@@ -14,13 +14,8 @@ from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import MpidlError
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
-from mpidl.inference.chain.steps import (
-    AffineStep,
-    ChainStep,
-    MatmulStep,
-    NotAChainError,
-    list_steps,
-)
+from mpidl.inference.chain.graph import Graph, Matmul, NotDenseError, Scaling
+from mpidl.inference.chain.layers import build_graph, has_live_chain
 from mpidl.inference.derivatives import choose_block
 from mpidl.modeling.units import UnitConverter
 from mpidl.nn.layers.containers import Composite
@@ -98,13 +93,15 @@ def _make_plan(units: UnitConverter) -> object | None:
         return None
     if units.spec.meaning.returns_probabilities:  # the plan would apply a second activation
         return None
+    if not has_live_chain(units.model.layers):
+        return None
     try:
         check_chain_task(units)
-        steps = list_steps(units.model, folds=False)
-        encoded = tuple(map(_encode_step, steps))
-    except (NotAChainError, MpidlError, KeyError):  # the general path reports an invalid change
+        graph = build_graph(units.model)
+        encoded = _encode_steps(graph, units.model.parameters.dtype)
+    except (NotDenseError, MpidlError, KeyError):  # the general path reports an invalid change
         return None
-    chain = describe_chain(units, steps)
+    chain = describe_chain(units, graph)
     if chain.features != math.prod(units.model.input_shape):
         return None
     empty = np.empty((0, *units.model.output_shape), chain.dtype)
@@ -191,8 +188,8 @@ def _list_settings(units: UnitConverter, chain: DenseChain) -> dict[str, float |
     symbols = {name: f"mpidl_{name}_f{8 * chain.dtype.itemsize}" for name in _KERNELS}
     symbols["gemm_double"] = "mpidl_gemm_f64"
     is_serial = ops._settings is not None and ops._settings[0] == 1
-    is_cached = is_serial and max(chain.widths) <= NARROW
-    row = chain.features + chain.widths[-1]
+    is_cached = is_serial and all(step.results.size <= NARROW for step in chain.graph.steps)
+    row = chain.features + len(chain.graph.outputs)
     has_long_rows = row > LONG_ROW and not chain.is_table
     return {
         **{name: ctypes.cast(library[s], ctypes.c_void_p).value for name, s in symbols.items()},
@@ -209,11 +206,21 @@ def _list_settings(units: UnitConverter, chain: DenseChain) -> dict[str, float |
     }
 
 
-def _encode_step(step: ChainStep) -> tuple[object, ...]:
-    """Return the members of the struct `step`: kind, weight, bias, code, low, high and leak."""
-    if isinstance(step, MatmulStep):
-        return _MATMUL, step.weight, step.bias, bool(step.has_relu)
-    if isinstance(step, AffineStep):
-        return _AFFINE, step.factor, step.shift
-    kind = _ACTIVATION if step == Nonlinearity(step.name) else _RAMP
-    return kind, None, None, *step.arguments
+def _encode_steps(graph: Graph, dtype: np.dtype[np.generic]) -> tuple[tuple[object, ...], ...]:
+    """Return the members of each struct `step`: kind, weight, bias, code, low, high and leak."""
+    operations = [step.operation for step in graph.steps[1:]]
+    if not (graph.is_chain and any(isinstance(each, Matmul) for each in operations)):
+        raise NotDenseError("it is no chain of dense layers")
+    steps: list[tuple[object, ...]] = []
+    for operation in operations:
+        if isinstance(operation, Matmul):
+            steps.append((_MATMUL, operation.weight, operation.bias))
+        elif isinstance(operation, Scaling):
+            steps.append((_AFFINE, *(np.array(row, dtype, order="C") for row in operation)))
+        elif operation == Nonlinearity() and steps and steps[-1][0] == _MATMUL:
+            steps[-1] = *steps[-1][:3], True  # the matmul applies the ReLU
+        else:
+            assert isinstance(operation, Nonlinearity)
+            kind = _ACTIVATION if operation == Nonlinearity(operation.name) else _RAMP
+            steps.append((kind, None, None, *operation.arguments))
+    return tuple(steps)

@@ -1,4 +1,4 @@
-"""Describes a chain of dense layers, with everything around it, as flat arrays.
+"""Describes the stages around a dense network as flat arrays.
 
 A sample's *inputs* are its stored fields, flattened and joined. They are imputed, filled forward,
 put on a logarithmic scale, and encoded as the *features* that the first layer gets.
@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from mpidl.data.schema.field import is_cut
-from mpidl.inference.chain.steps import ChainStep, Floats, MatmulStep, NotAChainError
+from mpidl.inference.chain.graph import Floats, Graph, NotDenseError
 from mpidl.modeling.inputs import Scale
 from mpidl.modeling.units import UnitConverter
 from mpidl.nn.layers.skip_path import SkipArrays
@@ -96,7 +96,7 @@ class ChainLimits(NamedTuple):
 
 @dataclass(frozen=True)
 class DenseChain:
-    """A whole model, from raw inputs to predictions.
+    """A whole model: the encoding of its raw inputs, its network, and the decoding of the outputs.
 
     Attributes:
         dtype: The type in which the layers compute.
@@ -112,7 +112,7 @@ class DenseChain:
     is_table: bool
     is_limited: bool
     skip: SkipArrays | None
-    steps: Sequence[ChainStep]
+    graph: Graph
     outputs: ChainOutputs
     limits: ChainLimits | None
     result: Literal["values", "softmax", "sigmoid"]
@@ -120,14 +120,6 @@ class DenseChain:
     @property
     def points(self) -> int:
         return self.features // self.skip.width if self.skip else 1
-
-    @property
-    def widths(self) -> list[int]:
-        """The number of values before each step, and after the last."""
-        widths = [self.features]
-        for step in self.steps:
-            widths.append(step.weight.shape[1] if isinstance(step, MatmulStep) else widths[-1])
-        return widths
 
     def list_arrays(self) -> dict[str, NDArray[np.number]]:
         """Return int64 or float64 copies of the arrays around the layers, by their names in C."""
@@ -152,22 +144,20 @@ _RESULTS: dict[type[Task], Literal["values", "softmax", "sigmoid"]] = {
 
 
 def check_chain_task(units: UnitConverter) -> None:
-    """Raise `NotAChainError` unless the model maps real inputs to one result for each sample."""
+    """Raise `NotDenseError` unless the model maps real inputs to one result for each sample."""
     spec = units.spec
     if type(units.task) not in _RESULTS:
-        raise NotAChainError(f"its task is {spec.task!r}")
+        raise NotDenseError(f"its task is {spec.task!r}")
     if unknown := spec.fitted.settings.keys() - CHAIN_TRANSFORMS:
-        raise NotAChainError(f"it uses {', '.join(sorted(unknown))}")
+        raise NotDenseError(f"it uses {', '.join(sorted(unknown))}")
     if spec.tiles:
-        raise NotAChainError("it works in tiles")
+        raise NotDenseError("it works in tiles")
     if units.model.takes_ids or any(field.is_integer for field in spec.features):
-        raise NotAChainError("it takes integer ids")
+        raise NotDenseError("it takes integer ids")
 
 
-def describe_chain(
-    units: UnitConverter, steps: Sequence[ChainStep], dtype: str = "float64"
-) -> DenseChain:
-    """Describe a model that has passed `check_chain_task`, given the result of `list_steps`.
+def describe_chain(units: UnitConverter, graph: Graph, dtype: str = "float64") -> DenseChain:
+    """Describe a model that has passed `check_chain_task`, given the graph of its network.
 
     Args:
         dtype: Predictions keep their limits after rounding to this type, and to the model's.
@@ -182,7 +172,7 @@ def describe_chain(
         is_table=fitted.table is not None,
         is_limited=fitted.table is not None and fitted.table.is_limited,
         skip=fitted.skip.unpack() if fitted.skip else None,
-        steps=steps,
+        graph=graph,
         outputs=_describe_outputs(task, math.prod(shape)),
         limits=_describe_limits(task, math.prod(shape), dtype),
         result=_RESULTS[type(task)],

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
-from mpidl.inference.chain.steps import MAX_PARAMETERS, list_steps
+from mpidl.inference.chain.graph import MAX_PARAMETERS
+from mpidl.inference.chain.layers import build_graph
 from mpidl.inference.loaded import LoadedModel
 from mpidl.usercode.code import split_name
 
@@ -25,7 +26,7 @@ PAGE = "docs/reference/export.md#a-pytorch-mlp-or-a-part-of-it"
 
 
 class ExportablePart(NamedTuple):
-    """A submodule that converts to a chain of dense layers. The whole module has the name ""."""
+    """A submodule that converts to a dense network. The whole module has the name ""."""
 
     name: str
     inputs: int
@@ -67,7 +68,7 @@ def _find_part(loaded: LoadedModel) -> ExportablePart | None:
     for part, module in islice(_list_candidates(loaded.runner.module), MAX_TRIALS):
         try:
             model = convert_with_weights(deepcopy(module), (part.inputs,), NumpyOps(), None)
-            list_steps(model, folds=True)
+            build_graph(model)
         except Exception:  # a user's module may raise anything
             continue
         return part

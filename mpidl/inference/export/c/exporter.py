@@ -6,33 +6,33 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
+
+from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.errors import ConfigError
 from mpidl.files import partial_path, prepare_partial, publish, sync, writing
 from mpidl.files.permissions import keep_permissions
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
-from mpidl.inference.chain.steps import (
-    MAX_PARAMETERS,
-    NotAChainError,
-    list_steps,
-    with_both_logits,
-    without_sigmoid,
-)
+from mpidl.inference.chain.graph import MAX_PARAMETERS, Graph, Matmul, NotDenseError, RowSoftmax
+from mpidl.inference.chain.layers import build_graph
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.c.names import choose_prefix
-from mpidl.inference.export.c.source import C_TYPES, MAX_STACK_BYTES, plan_stack, write_sources
+from mpidl.inference.export.c.source import C_TYPES, write_sources
 from mpidl.inference.export.c.verify import verify_source
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.export.ranges import read_training_range
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.modeling.units import UnitConverter
+from mpidl.models.weights.module import find_module_source, refresh_module
 from mpidl.nn.frozen import TORCH
 from mpidl.storage import choose_protection
 from mpidl.storage.contents import write_stream
+from mpidl.task import InputSpec
 
 
 class CSource(Exporter):
-    """Exports a chain of dense layers as NAME.c, NAME.h and NAME_mod.f90."""
+    """Exports a dense network as NAME.c, NAME.h and NAME_mod.f90."""
 
     @property
     def companions(self) -> list[Path]:
@@ -53,17 +53,17 @@ class CSource(Exporter):
             what = "a quantized model cannot be exported to C or ONNX"
             raise ConfigError(what, file=predictor.path, remedy="export the original run")
         dtype = "float64" if self.input_dtype == AUTO else self.input_dtype
+        prefix = choose_prefix(self.path.stem)
+        known = read_training_range(predictor)
         try:
             chain = _describe(predictor, dtype)
-        except NotAChainError as error:
+            sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest, known)
+        except NotDenseError as error:
             raise ConfigError(
-                f"for a C file, the model must be a small chain of dense layers, but {error}",
+                f"for a C file, the model must be a small network of dense layers, but {error}",
                 file=predictor.path,
                 remedy=f"export it to ONNX, by naming the file {self.path.with_suffix('.onnx')}",
             ) from None
-        prefix = choose_prefix(self.path.stem)
-        known = read_training_range(predictor)
-        sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest, known)
         compiler = verify_source(sources.c, prefix, dtype, predictor, self.samples)
         _write_together([self.path, *self.companions], sources)
         if known.is_sampled or not known.fields:
@@ -103,21 +103,40 @@ def _describe(predictor: Predictor, dtype: str) -> DenseChain:
         slot.spec.size for slot in (model.parameters.slots | model.parameters.state_slots).values()
     )
     if count > MAX_PARAMETERS:
-        raise NotAChainError(f"it has {count:,} parameters (limit: {MAX_PARAMETERS:,})")
-    packed = units.spec.packed
+        raise NotDenseError(f"it has {count:,} parameters (limit: {MAX_PARAMETERS:,})")
     if model.layers[0].kind == TORCH:
-        from mpidl.inference.export.c.module import convert_for_c
+        from mpidl.inference.export.c.module import record_module
 
-        model = convert_for_c(model, packed)
-    steps = list_steps(model, folds=True, gives_logits=units.spec.task == "classification")
-    if packed and packed.link:
-        steps = with_both_logits(steps, packed.link, model.parameters.dtype)
-    elif units.spec.meaning.returns_probabilities and units.spec.task == "multilabel":
-        steps = without_sigmoid(steps)
-    elif units.spec.meaning.returns_probabilities and units.spec.task == "classification":
-        raise NotAChainError("it returns probabilities in place of logits")
-    chain = describe_chain(units, steps, dtype)
-    if (stack := plan_stack(chain)[1]) > MAX_STACK_BYTES:
-        sizes = f"{stack / 1024:,.1f} KiB of stack (limit: {MAX_STACK_BYTES >> 10} KiB)"
-        raise NotAChainError(f"its inputs and layers need {sizes}")
-    return chain
+        if (source := find_module_source(model)) is None:
+            raise NotDenseError("it mixes a PyTorch module with other layers")
+        shape = model.input_shape
+        graph = record_module(
+            refresh_module(model), source.arguments, shape, model.parameters.dtype
+        )
+    else:
+        graph = build_graph(model)
+    _select_outputs(graph, units.spec)
+    return describe_chain(units, graph, dtype)
+
+
+def _select_outputs(graph: Graph, spec: InputSpec) -> None:
+    """Reduce the outputs of a graph to the prediction, which for a classifier is its logits."""
+    packed = spec.packed
+    link = packed.link if packed else None
+    if packed:
+        graph.outputs = graph.outputs[packed.locate()]
+    gives_probabilities = link == "probability" if link else spec.meaning.returns_probabilities
+    if gives_probabilities and (link or spec.task == "multilabel"):
+        if (logits := graph.undo(graph.outputs, Nonlinearity("sigmoid"))) is None:
+            raise NotDenseError("its probability does not come from a final sigmoid")
+        graph.outputs = logits
+    elif gives_probabilities and spec.task == "classification":
+        raise NotDenseError("it returns probabilities in place of logits")
+    elif spec.task == "classification" and not link:
+        # The softmax that follows ignores a shift of all classes.
+        step = graph.find_source(graph.outputs)
+        logits = graph.undo(graph.outputs, RowSoftmax(is_log=True))
+        if step and logits is not None and len(step.results) == 1:
+            graph.outputs = logits
+    if link:  # the logits of both classes are (0, z)
+        graph.outputs = graph.map_rows(Matmul(np.array([[0.0, 1.0]])), graph.outputs)

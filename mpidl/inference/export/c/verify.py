@@ -19,7 +19,7 @@ import numpy as np
 
 from mpidl.errors import ConfigError
 from mpidl.files.memory import create_memory_file
-from mpidl.inference.chain.steps import Floats
+from mpidl.inference.chain.graph import Floats
 from mpidl.inference.export.probes import list_probes, read_real_samples
 from mpidl.inference.export.verify import HALF_TOLERANCE, computes_in_16_bits, run_network
 from mpidl.inference.predict import Predictor
@@ -186,7 +186,7 @@ def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
         probabilities = task.predictions(outputs)["probability"]
         margin += float(np.finfo(probabilities.dtype).eps)
         return [probabilities - margin, probabilities + margin]
-    outputs = outputs.reshape(-1, *task.shape)
+    outputs = task._select_prediction(outputs).reshape(-1, *task.shape)
     bounds = [task._to_data_units(outputs + error) for error in (-margin, margin)]
     if task._target_limits and task._target_limits.sums:
         bounds = _bound_sums(task, task._target_limits, outputs, margin)

@@ -1,0 +1,26 @@
+"""Writes arrays as constants of C."""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.inference.chain.graph import NotDenseError
+
+
+def format_constant(name: str, values: NDArray[np.number]) -> str:
+    kind = "int" if values.dtype.kind == "i" else "double"
+    return format_array(f"{kind} {name}", values)
+
+
+def format_array(declaration: str, values: NDArray[np.number]) -> str:
+    """Return the definition of an array, with digits that give each value exactly."""
+    if not np.isfinite(values).all():
+        raise NotDenseError("it has a weight or a constant that is NaN or infinite")
+    if values.dtype == np.float32:
+        numbers = [f"{value:.8e}f" if value else "0" for value in values.ravel().tolist()]
+    else:
+        numbers = list(map(repr, values.ravel().tolist()))
+    step = 96 // (max(map(len, numbers)) + 2)
+    lines = (", ".join(numbers[first : first + step]) for first in range(0, len(numbers), step))
+    return f"static const {declaration}[{len(numbers)}] = {{\n    " + ",\n    ".join(lines) + "};"
