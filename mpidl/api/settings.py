@@ -271,6 +271,8 @@ def choose_settings(
         return _complete(given, model, facts)
 
     facts = collect(train, test, wish, cores, validation)
+    if _takes_automatic_limits(given, facts):
+        given = merge_settings(given, {"task": {"limits": AUTO}})
     tree = _complete(given, model, facts)
     if "log" not in data and not is_code(model) and _has_wide_values(tree, train):
         tree["data"]["log"] = AUTO
@@ -279,6 +281,14 @@ def choose_settings(
         with suppress(MpidlError):  # the run reports invalid settings and data
             return _choose_exact_recipe(given, facts) or tree
     return tree
+
+
+def _takes_automatic_limits(given: Tree, facts: Facts) -> bool:
+    """Return whether a built-in regression on these samples gets `task.limits = "auto"`."""
+    if facts.task != "regression" or "limits" in given.get("task", {}) or given.get("privacy"):
+        return False
+    has_code = any(is_code(given.get(name, {}).get("name")) for name in ("model", "loss"))
+    return not (has_code or list_varying(facts.manifest.fields))
 
 
 def keep_stored_settings(tree: Tree, given: Tree, stored: Tree) -> Tree:

@@ -57,6 +57,7 @@ from mpidl.modeling.by_name import (
 )
 from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.task import FieldSpec, InputSpec
+from mpidl.task.limit_counts import BEYOND_LIMITS, refuse_many_beyond
 from mpidl.task.spec import reading_spec
 
 if TYPE_CHECKING:
@@ -149,7 +150,11 @@ class Trained:
             for passed in self._pass(samples):
                 for _, scored in passed.score(loss):
                     task.add(sums, scored)
-            return task.evaluation(sums).record()
+            result = task.evaluation(sums)
+        if (beyond := result.details.get(BEYOND_LIMITS)) is None:
+            return result.record()
+        refuse_many_beyond(beyond, "the labels")
+        return result.record() | {BEYOND_LIMITS: sum(n["beyond"] for n in beyond.values())}
 
     def _evaluate_step(self, source: BatchSource, choice: DataChoice) -> dict[str, float]:
         from mpidl.inference.custom.data import evaluate_batches

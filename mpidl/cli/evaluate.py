@@ -90,6 +90,7 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
     from mpidl.inference.jobs.choice import PredictionSettings
     from mpidl.inference.jobs.job import PredictionJob
     from mpidl.modeling.history.splits import warn_of_new_split
+    from mpidl.task.limit_counts import BEYOND_LIMITS, list_counts, refuse_many_beyond
 
     with context.fail_together("choosing the data"):
         choice = DataChoice(args.data or "", read_dataset_arguments(args.arguments))
@@ -124,12 +125,17 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
     if predictor.has_run:
         check = partial(warn_of_new_split, predictor.meta, predictor.path, [name])
         context.on_root(check, "comparing the splits")
+    beyond = result.details.get(BEYOND_LIMITS, {})
+    with context.fail_together("checking the labels"):
+        refuse_many_beyond(beyond, f"the labels of {name}")
     comparison = assessment.compare(result)
     if args.plot:
         pictures = assessment.draw(result, comparison)
         context.on_root(partial(_draw, result, pictures, predictor, name, args.plot), "drawing")
     if context.is_root and not args.json:
         print(f"{result.describe()} on {result.samples:,} samples of {name}{describe_code(job)}")
+        if beyond:
+            print(f"labels beyond the limits: {list_counts(beyond)}")
         sys.stdout.flush()
         for line in comparison.list_lines():
             print_line(line)

@@ -341,6 +341,7 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
     from mpidl.config.suggest.exact import apply_exact_recipe, may_be_exact
     from mpidl.config.suggest.patches import add_patches
     from mpidl.data.schema.axes import may_have_channels_first
+    from mpidl.modeling.limits.advice import suggest_limits
     from mpidl.modeling.preprocessing_notes import describe_series_order
     from mpidl.modeling.transforms.advice import advise_transforms
     from mpidl.models import MODELS
@@ -372,6 +373,11 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
         has_trial = may_be_exact(facts) and not args.model
         if has_trial and (trial := _try_recipes(facts, advice, training)):
             blocks = apply_exact_recipe(blocks, facts, trial)
+        limits = suggest_limits(_build_quietly(blocks), training)
+    blocks = tuple(
+        replace(block, settings=(*block.settings, *limits)) if block.name == "task" else block
+        for block in blocks
+    )
     return facts, replace(suggestion, blocks=blocks)
 
 

@@ -60,6 +60,9 @@ class DataConfig(Section, frozen=True):
             table gives one of these for each input or target by name, as in {z = "z.npy", t = 280}.
             Default: see data.normalize.
         std: Standard deviation for input normalization, in the forms of data.mean.
+        tensors: Inputs and targets that keep their symmetry under rotations, as an equivariant
+            model needs: each entry gets a single scale and no shift. It names a field, or a table's
+            columns as in "S_*" or "u + v + w".
         log: Log transform: the columns or fields, inputs or targets, that the model takes on a
             logarithmic scale, as in ["qc", "rate"]. They may have zeros and both signs. A table
             such as {qc = 1e-12} gives the magnitude below which the scale is linear. true takes
@@ -212,6 +215,7 @@ class DataConfig(Section, frozen=True):
     log: bool | Literal["auto"] | tuple[str, ...] | Thresholds | None = None
     staggered_axes: bool | None = None
     trust_held_out: bool | None = None
+    tensors: tuple[str, ...] | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

@@ -52,6 +52,11 @@ def read_value(text: str) -> Any:
     return text if isinstance(value, (date, time)) else value
 
 
+def write_key(key: str) -> str:
+    """Format one part of a TOML key, with quotes if it needs them."""
+    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else write_value(key)
+
+
 def write_value(value: Any) -> str:
     """Format a number, string, list or table as single-line TOML."""
     if isinstance(value, bool):
@@ -60,7 +65,7 @@ def write_value(value: Any) -> str:
         # JSON's escapes are TOML's, but for the one control character that JSON leaves as it is
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     if isinstance(value, dict):
-        inner = ", ".join(f"{key} = {write_value(item)}" for key, item in value.items())
+        inner = ", ".join(f"{write_key(key)} = {write_value(item)}" for key, item in value.items())
         return f"{{ {inner} }}" if inner else "{}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(write_value(item) for item in value)}]"

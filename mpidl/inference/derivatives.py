@@ -99,11 +99,17 @@ class Linearization:
             if units.spec.meaning.returns_probabilities:
                 self._logits = units.task._select_prediction(self._outputs)
         self._log_slopes: Floats | None = None  # of the predictions, (points, channels)
-        if scale := units.task._target_log:
+        self._unlimited: Floats | None = None  # the predictions before their limits
+        scale, limits = units.task._target_log, units.task._target_limits
+        if scale or limits:
             assert isinstance(units.task, Regression | Rollout)
             mean, std = units.task.scales
-            outputs = self._network.run(through, self._x).reshape(-1, len(std))
-            self._log_slopes = scale.inverse_slope(outputs * std + mean)
+            outputs = units.task._select_prediction(self._network.run(through, self._x))
+            values = outputs.reshape(-1, len(std)) * std + mean
+            if scale:
+                self._log_slopes = scale.inverse_slope(values)
+            if limits:
+                self._unlimited = scale.invert(scale.keep_signs(values)) if scale else values
 
     def pull(self, dy: Floats) -> Arrays:
         """Return the gradient of sum(dy * predictions) with respect to each input field."""
@@ -115,9 +121,7 @@ class Linearization:
                 pulled = pull_gradient(doutputs, self._outputs, are_exclusive=are_exclusive)
                 doutputs = np.asarray(pulled)
         else:
-            doutputs = _of_values(task, dy)
-        if self._log_slopes is not None:
-            doutputs *= self._log_slopes
+            doutputs = self._of_values(dy)
         doutputs = doutputs.reshape(len(dy), *self._through.output_shape)
         dx = self._network.pull(self._through, self._x, doutputs)
         if isinstance(task, Rollout):
@@ -131,6 +135,25 @@ class Linearization:
                 gradients[field.name][np.isnan(host_array(self._arrays[field.name]))] = 0
         return gradients
 
+    def _of_values(self, dy: Floats) -> Floats:
+        task = self._units.task
+        assert isinstance(task, Regression | Rollout)
+        if isinstance(task, Rollout):
+            variable, *others = task.field_groups[0]
+            if not others:
+                dy = dy.transpose(0, 1, *(np.argsort(np.argsort(variable.order[1:])) + 2))
+        elif len(task.spec.target.fields) == 1:
+            dy = task.spec.target.fields[0].to_model(dy)
+        std = task.scales[1]
+        dy = dy.reshape(-1, len(std))
+        if self._unlimited is not None and (limits := task._target_limits):
+            dy = limits.pull(self._unlimited, dy)
+        dy = dy * std
+        if self._log_slopes is not None:
+            # A prediction that has overflowed has an infinite slope, but its bound has none.
+            np.multiply(dy, self._log_slopes, out=dy, where=dy != 0)
+        return dy
+
 
 def _of_probabilities(task: Task, logits: Floats, dy: Floats) -> Floats:
     if isinstance(task, Multilabel):
@@ -140,18 +163,6 @@ def _of_probabilities(task: Task, logits: Floats, dy: Floats) -> Floats:
     probabilities = np.exp(logits - logits.max(axis=-1, keepdims=True))
     probabilities /= probabilities.sum(axis=-1, keepdims=True)
     return np.asarray(probabilities * (dy - (dy * probabilities).sum(axis=-1, keepdims=True)))
-
-
-def _of_values(task: Task, dy: Floats) -> Floats:
-    assert isinstance(task, Regression | Rollout)
-    if isinstance(task, Rollout):
-        variable, *others = task.field_groups[0]
-        if not others:
-            dy = dy.transpose(0, 1, *(np.argsort(np.argsort(variable.order[1:])) + 2))
-    elif len(task.spec.target.fields) == 1:
-        dy = task.spec.target.fields[0].to_model(dy)
-    std = task.scales[1]
-    return dy.reshape(-1, len(std)) * std
 
 
 class _Network:

@@ -170,6 +170,10 @@ def choose_task(
         )
     are_normalized = name == "regression" and options.normalize is not False
     spec = scale_targets(spec, data, are_normalized=are_normalized)
+    if data.tensors:
+        from mpidl.modeling.fields.tensors import scale_tensors
+
+        spec = scale_tensors(spec, data.tensors, manifest.fields)
     spec = _as_learned(spec, config)
     spec = _with_input_options(spec, data, features, where)
     task = TASKS[name](options, _name_targets(spec, manifest, reader))

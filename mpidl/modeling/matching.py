@@ -6,6 +6,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.transforms import settle_transforms
@@ -32,6 +34,7 @@ from mpidl.nn.frozen import TORCH
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.specs import to_torch_order
 from mpidl.task import FieldSpec, Task
+from mpidl.task.limits import TargetLimits
 from mpidl.task.rollout import Rollout
 from mpidl.task.spec import InputSpec, Shape
 from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms
@@ -98,6 +101,20 @@ def fit_run_transforms(
     if not (config.transform_settings or config.model.weights):
         return NO_TRANSFORMS
     return context.on_root(fit, "setting up the model", InputTransforms)
+
+
+def with_run_limits(config: Config, task: Task, reader: Reader | Mixture, context: Context) -> Task:
+    """Return the task with the limits of `task.limits`, which rank 0 resolves. Collective."""
+    if not config.task.limit_entries:
+        return task
+    from mpidl.modeling.limits.setting import resolve_limits
+
+    resolve = partial(resolve_limits, config, task, reader)
+    limits = context.on_root(resolve, "setting up the model", TargetLimits | None)
+    if limits is None:
+        return task
+    target = replace(task.spec.target, limits=limits)
+    return task._copy_with_input_spec(replace(task.spec, target=target))
 
 
 def list_label_orders(spec: InputSpec) -> list[Shape]:

@@ -51,7 +51,8 @@ def log_preprocessing(task: Task, model: str, loss: str, *, is_stored: bool) -> 
     elif spec.meaning.target_scaling == "none":
         parts.append("targets are not scaled, as the model or the loss requires (task.normalize)")
     elif any(map(is_scaled, spec.target.fields)):
-        parts.append("targets are standardized (off: task.normalize = false)")
+        scaling = "standardized" if any(any(f.mean) for f in spec.target.fields) else "scaled"
+        parts.append(f"targets are {scaling} (off: task.normalize = false)")
     elif spec.meaning.returns_probabilities:
         parts.append("outputs are probabilities")
     else:
@@ -63,6 +64,8 @@ def _describe_input(field: FieldSpec, spec: InputSpec) -> str:
     rank = len(field.shape)
     if not is_scaled(field):
         scaling = "is not scaled"
+    elif not any(field.mean) and len(set(field.std)) == 1:
+        scaling = "has one scale and no shift"
     elif len(field.std) == 1:
         scaling = "is standardized over all axes"
     elif rank == 1:

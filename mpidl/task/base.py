@@ -397,10 +397,8 @@ class Task(ABC):
 
     def _to_data_units(self, outputs: np.ndarray) -> np.ndarray:
         """Convert a block of host outputs to float64 predictions."""
-        values: np.ndarray = self._restore_block(outputs)
-        if self._target_log:
-            values = self._target_log.invert(values)
-        return self._target_limits.apply(values) if self._target_limits else values
+        restored: np.ndarray = self._restore_block(outputs)
+        return self._target_log.invert(restored) if self._target_log else restored
 
     def _list_linear_targets(self) -> set[str]:
         """Return the names in the keys of metrics to which `data.log` does not apply."""

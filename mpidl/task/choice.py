@@ -15,6 +15,7 @@ from mpidl.options import OneOf, Section
 from mpidl.registry import Choice, Registry
 from mpidl.task.base import Task
 from mpidl.task.distill import DistillConfig
+from mpidl.task.limits import Limit
 from mpidl.task.spec import CUSTOM_LOSS, InputSpec
 from mpidl.usercode.code import is_code
 
@@ -59,6 +60,10 @@ class TaskConfig(Choice, frozen=True):
         linear_path: Fit ridge or logistic regression before training, and add it to the model's
             outputs. A built-in model starts as this linear model, which stays `best.h5` until it
             is beaten. A custom model adds its initial outputs, so it has no such checkpoint.
+        limits: Physical constraints that a regression's predictions keep, by target, as in
+            {albedo = {min = 0, max = 1}, "Y_*" = {min = 0, sum = 1}}. "auto", also as the value for
+            some targets, takes those that the training data press against
+            (docs/reference/models.md#limits-of-targets).
         prediction: The output that metrics and baselines score, if a module with a custom loss has
             multiple outputs, such as a mean and a variance: a position in a tuple, a key of a dict,
             or a column of a single tensor (docs/reference/pytorch.md#several-outputs). "logit" or
@@ -75,6 +80,14 @@ class TaskConfig(Choice, frozen=True):
     predict_change: bool | Literal["auto"] | None = None
     linear_path: bool | Literal["auto"] | None = None
     prediction: int | str | None = None
+    limits: dict[str, Limit | Literal["auto"] | bool] | Literal["auto"] | bool | None = None
+
+    @property
+    def limit_entries(self) -> Mapping[str, Limit | str | bool]:
+        """The setting `limits` as a table; a single value applies to all targets."""
+        if not self.limits:
+            return {}
+        return self.limits if isinstance(self.limits, Mapping) else {"*": self.limits}
 
     @property
     def _has_open_options(self) -> bool:

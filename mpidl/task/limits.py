@@ -6,6 +6,8 @@ so that a network never stalls at a bound, and noisy labels may lie beyond one.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -18,6 +20,19 @@ from mpidl.comm.transport import array_module
 from mpidl.task.log_scale import Doubles
 
 LIMITS = "task.limits"
+MAX_TERMS = 4  # of a sum in a message
+
+
+class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """An entry of the setting: the bounds of each of some targets, and the sum of them all."""
+
+    min: float | None = None
+    max: float | None = None
+    sum: float | None = None
+
+    def __post_init__(self) -> None:
+        if any(n is not None and not math.isfinite(n) for n in (self.min, self.max, self.sum)):
+            raise ValueError("min, max and sum must be finite")
 
 
 class FixedSum(msgspec.Struct, frozen=True):
@@ -41,13 +56,15 @@ class TargetLimits(msgspec.Struct, frozen=True):
     """The stored limits of a model.
 
     Attributes:
-        lower: For each target channel; None if it has no such bound.
+        lower: For each target channel, or one for all; None if there is no such bound.
         sums: No channel is in two of them, and each total can be reached within the bounds.
+        names: The name of each entry of `lower`.
     """
 
     lower: tuple[float | None, ...]
     upper: tuple[float | None, ...]
     sums: tuple[FixedSum, ...] = ()
+    names: tuple[str, ...] = ()
 
     @property
     def bounds(self) -> tuple[Doubles, Doubles]:
@@ -55,6 +72,40 @@ class TargetLimits(msgspec.Struct, frozen=True):
         lower = [-np.inf if bound is None else bound for bound in self.lower]
         upper = [np.inf if bound is None else bound for bound in self.upper]
         return np.array(lower, np.float64), np.array(upper, np.float64)
+
+    def equals(self, other: TargetLimits) -> bool:
+        """Return whether both allow the same predictions."""
+        ours, theirs = (
+            (each.lower, each.upper, [(group.channels, group.total) for group in each.sums])
+            for each in (self, other)
+        )
+        return ours == theirs
+
+    def _describe_bounds(self, channel: int) -> str:
+        return describe_bounds(self.names[channel], self.lower[channel], self.upper[channel])
+
+    def describe_sum(self, group: FixedSum) -> str:
+        """Return one of `sums` as an equation."""
+        return describe_sum([self.names[channel] for channel in group.channels], group.total)
+
+    def describe(self) -> list[str]:
+        """Return each sum and each bounded target as a formula."""
+        bounds = filter(None, map(self._describe_bounds, range(len(self.names))))
+        return [*map(self.describe_sum, self.sums), *dict.fromkeys(bounds)]
+
+    def describe_counts(self, counts: Doubles) -> dict[str, dict[str, int]]:
+        """Name the result of `count_beyond`, and omit the limits that all labels keep."""
+        bounds = map(self._describe_bounds, range(len(self.names)))
+        totals: dict[str, Doubles] = {}
+        for text, pair in zip(
+            [*bounds, *map(self.describe_sum, self.sums)], counts.T, strict=False
+        ):
+            totals[text] = totals.get(text, 0) + pair
+        return {
+            text: {"beyond": int(beyond), "labels": int(labels)}
+            for text, (beyond, labels) in totals.items()
+            if beyond
+        }
 
     @lru_cache(maxsize=16)  # noqa: B019 (it is read for every batch)
     def make_projection(self, dtype: DTypeLike) -> Projection:
@@ -73,6 +124,22 @@ class TargetLimits(msgspec.Struct, frozen=True):
                 lower[channel] = max(lows[index], group.total - np.delete(highs, index).sum())
                 upper[channel] = min(highs[index], group.total - np.delete(lows, index).sum())
         return Projection(lower, upper, self.sums)
+
+
+def describe_bounds(name: str, low: float | None, high: float | None) -> str:
+    """Return an inequality such as "0 <= albedo <= 1", or "" if there is no bound."""
+    if low is None:
+        return "" if high is None else f"{name} <= {high:g}"
+    return f"{name} >= {low:g}" if high is None else f"{low:g} <= {name} <= {high:g}"
+
+
+def describe_sum(names: Sequence[str], total: float) -> str:
+    """Return an equation such as "a + b + ... + z = 1"."""
+    terms = list(dict.fromkeys(names))
+    if len(terms) > MAX_TERMS:
+        terms[MAX_TERMS - 2 : -1] = ["..."]
+    summed = " + ".join(terms) if len(terms) > 1 else f"sum({terms[0]})"
+    return f"{summed} = {total:g}"
 
 
 @np.errstate(over="ignore")

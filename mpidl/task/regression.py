@@ -27,6 +27,7 @@ from mpidl.task.base import Task, TaskData
 from mpidl.task.blocks import map_blocks
 from mpidl.task.classification import is_real
 from mpidl.task.distill import SoftValues
+from mpidl.task.limit_counts import LabelsBeyondLimits
 from mpidl.task.log_scale import LogScale, join_logs
 from mpidl.task.metrics import LISTED, Metric, RegressionErrors
 from mpidl.task.spec import (
@@ -207,9 +208,20 @@ class Regression(Task):
             TargetVariable.of_label(field, slice(end - width, end)) for field, width, end in parts
         ]
 
+    @cached_property
+    def _label_spreads(self) -> NDArray[np.float64]:
+        """The standard deviation of each channel, in the data's units."""
+        return self._by_channel([field.without_log().std for field in self.spec.target.fields])
+
     def _stored_targets(self, arrays: Arrays) -> NDArray[Any]:
+        return self._join_labels(arrays, on_log_scale=True)
+
+    def _join_labels(self, arrays: Arrays, *, on_log_scale: bool) -> NDArray[Any]:
+        """Return the labels of a batch as (n, *shape), if possible as a view."""
         fields = self.spec.target.fields
-        parts = [f.to_log(f.arrangement.view_for_model(arrays[f.name])) for f in fields]
+        parts = [field.arrangement.view_for_model(arrays[field.name]) for field in fields]
+        if on_log_scale:
+            parts = [field.to_log(part) for field, part in zip(fields, parts, strict=True)]
         if len(parts) == 1:
             return np.reshape(parts[0], (-1, *self.shape))
         axes = self.shape[:-1]
@@ -223,10 +235,22 @@ class Regression(Task):
         mean, std = self.scales
         return map_blocks(lambda block: (block - mean) / std, stored, self.dtype)
 
-    def _restore_block(self, outputs: Any) -> Any:
+    def _denormalize(self, outputs: Any) -> Any:
         mean, std = map(array_module(outputs).asarray, self.scales)
         restored = outputs.astype(np.float64) * std + mean
         return self._target_log.keep_signs(restored) if self._target_log else restored
+
+    def _to_data_units(self, outputs: np.ndarray) -> np.ndarray:
+        values: np.ndarray = self._denormalize(outputs)
+        if self._target_log:
+            values = self._target_log.invert(values)
+        return self._target_limits.apply(values) if self._target_limits else values
+
+    def _restore_block(self, outputs: Any) -> Any:
+        if not self._target_limits:
+            return self._denormalize(outputs)
+        values = self._to_data_units(outputs)
+        return self._target_log.apply(values) if self._target_log else values
 
     def _restore_outputs(self, outputs: Any) -> Any:
         """Return the outputs without their normalization, (n, *shape) float64."""
@@ -245,7 +269,11 @@ class Regression(Task):
             names = [field.name for field in fields]
         metrics: list[Metric] = [RegressionErrors(self.channels, center, names)]
         by_name = VariableErrors(self.locate_variables(), names if self.channels <= LISTED else ())
-        return [*metrics, by_name] if by_name.size else metrics
+        if by_name.size:
+            metrics.append(by_name)
+        if limits := self.spec.target.limits:
+            metrics.append(LabelsBeyondLimits(limits, self._label_spreads))
+        return metrics
 
     def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
         return self._stored_targets(arrays).astype(np.float64, order="C")

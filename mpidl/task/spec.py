@@ -494,6 +494,9 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             class_names=self.target.class_names or other.target.class_names,
             fields=_named_as(self.target.fields, other.target.fields),
         )
+        # The weights of a sum follow the normalization, which is compared on its own.
+        if target.limits and other.target.limits and target.limits.equals(other.target.limits):
+            target = msgspec.structs.replace(target, limits=other.target.limits)
         features = _named_as(self.features, other.features)
         # The options that selected the arrays may differ, as long as the fields are the same.
         plans = [

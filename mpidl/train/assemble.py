@@ -56,6 +56,7 @@ from mpidl.modeling.matching import (
     fit_run_transforms,
     measure_run_levels,
     settle_run_transforms,
+    with_run_limits,
 )
 from mpidl.modeling.module_search import (
     InterfaceSearch,
@@ -440,7 +441,7 @@ def _build_standard_model(
     if saved.statistics is not None:
         fields = reader.manifest.fields
         task = task._copy_with_input_spec(keep_saved_rounding(task.spec, saved.statistics, fields))
-    return task, model
+    return with_run_limits(config, task, reader, context), model
 
 
 def _connect_model(

@@ -12,6 +12,7 @@ from mpidl.errors import ConfigError
 from mpidl.inference.predict import Predictor
 from mpidl.task import FieldSpec
 from mpidl.task.columns import describe_columns
+from mpidl.task.limits import LIMITS
 from mpidl.task.log_scale import FORMULA
 from mpidl.task.spec import names_category
 from mpidl.task.transforms import InputTransforms
@@ -41,6 +42,8 @@ def list_outer_parts(predictor: Predictor) -> list[str]:
         parts.append("the scale of the targets")
     if spec.tiles:
         parts.append("data.tile")
+    if spec.target.limits:
+        parts.append(LIMITS)
     return [*parts, *spec.fitted.settings]
 
 
@@ -63,6 +66,8 @@ def describe_preprocessing(predictor: Predictor) -> dict[str, str]:
         "transforms": _describe_transforms(spec.fitted),
         **describe_columns(spec),
     }
+    if spec.target.limits:
+        description["limits"] = msgspec.to_builtins(spec.target.limits)
     if spec.grids:
         description["grids"] = msgspec.to_builtins(spec.grids)
     return {"preprocessing": json.dumps(description)}

@@ -18,6 +18,7 @@ from mpidl.inference.export.graph import OperatorGraph, Value
 from mpidl.inference.export.transforms import (
     convert_forward_fill,
     convert_inverse_log,
+    convert_limits,
     convert_log,
     convert_table,
 )
@@ -334,9 +335,15 @@ def _token(graph: OperatorGraph, task: LanguageModel, outputs: Value) -> Predict
 def _denormalize(graph: OperatorGraph, y: Value, task: Regression | Rollout) -> Value:
     """Return outputs in the data's units."""
     mean, std = task.scales if y.shape else [part[0] for part in task.scales]
-    if scale := task._target_log:
+    scale, limits = task._target_log, task.spec.target.limits
+    if scale or limits:
         x = graph.combine("Add", graph.combine("Mul", graph.cast(y.name, np.float64), std), mean)
-        x = convert_inverse_log(graph, x, scale)
+        if scale:
+            x = convert_inverse_log(graph, x, scale)
+        if limits:
+            rows = graph.reshape(x, -1, len(limits.lower))
+            rows = convert_limits(graph, rows, limits.make_projection(graph.data_dtype))
+            x = graph.reshape(rows, -1, *y.shape)
         return graph.as_dtype(Value(x, y.shape), graph.data_dtype)
     factor = graph.data_constant(np.asarray(std))
     is_double = graph.normalized_dtype is np.float64

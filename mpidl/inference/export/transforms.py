@@ -12,7 +12,8 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.inference.export.graph import OperatorGraph, Value
 from mpidl.task import FieldSpec, InputSpec
-from mpidl.task.log_scale import LN10, LogScale
+from mpidl.task.limits import FixedSum, Projection
+from mpidl.task.log_scale import LN10, Doubles, LogScale
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, SkipSpec
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
@@ -55,6 +56,51 @@ def convert_inverse_log(graph: OperatorGraph, z: str, scale: LogScale) -> str:
     is_wrong = graph.combine("Greater", graph.combine("Mul", x, -signs), 0)
     x = graph.node("Where", [is_wrong, graph.typed_constant(0, np.float64), x])
     return _select_log_channels(graph, scale, graph.combine("Mul", graph.sinh(x), scale.widths), z)
+
+
+def convert_limits(graph: OperatorGraph, rows: str, limits: Projection) -> str:
+    """Repeat `Projection.apply` on a float64 tensor (points, channels)."""
+    clipped = graph.combine("Min", graph.combine("Max", rows, limits.lower), limits.upper)
+    if not limits.sums:
+        return clipped
+    parts = [clipped]
+    sources = np.arange(len(limits.lower))  # of each channel, among the joined parts
+    width = len(sources)
+    for group in limits.sums:
+        members = np.array(group.channels)
+        terms = _take(graph, clipped, members)
+        parts.append(
+            _convert_sum(graph, terms, group, limits.lower[members], limits.upper[members])
+        )
+        sources[members] = width + np.arange(len(members))
+        width += len(members)
+    return _take(graph, graph.node("Concat", parts, axis=1), sources)
+
+
+def _convert_sum(
+    graph: OperatorGraph, terms: str, group: FixedSum, lower: Doubles, upper: Doubles
+) -> str:
+    """Shift the clipped members of a sum, with as many rounds as `Projection` may need."""
+    node = graph.node
+    zero, one, low, high = (graph.typed_constant(n, np.float64) for n in (0, 1, lower, upper))
+    ones = graph.typed_constant(np.ones((len(lower), 1)), np.float64)
+    growing = node("Mul", [graph.combine("Mul", terms, group.growth), terms])
+    weights = graph.combine("Add", growing, group.variance)
+    excess = graph.combine("Sub", node("MatMul", [terms, ones]), group.total)
+    falls = node("Greater", [excess, zero])
+    sign = node("Where", [falls, graph.typed_constant(-1, np.float64), one])
+    needed = node("Sub", [zero, node("Mul", [excess, sign])])
+    room = node("Where", [falls, node("Sub", [terms, low]), node("Sub", [high, terms])])
+    size, infinite = zero, graph.typed_constant(np.inf, np.float64)
+    bounded = np.count_nonzero(np.isfinite(lower) | np.isfinite(upper))
+    for _ in range(min(bounded + 1, len(lower))):
+        is_free = node("Greater", [room, node("Mul", [weights, size])])
+        free_weight = node("MatMul", [node("Where", [is_free, weights, zero]), ones])
+        used = node("MatMul", [node("Where", [is_free, zero, room]), ones])
+        divisor = node("Where", [node("Greater", [free_weight, zero]), free_weight, infinite])
+        size = node("Max", [size, node("Div", [node("Sub", [needed, used]), divisor])])
+    moved = node("Add", [terms, node("Mul", [weights, node("Mul", [size, sign])])])
+    return node("Min", [node("Max", [moved, low]), high])
 
 
 def convert_table(graph: OperatorGraph, rows: str, spec: InputSpec) -> Value:

@@ -8,6 +8,7 @@ from mpidl.errors import ConfigError
 from mpidl.nn import Model
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.task import AUTO
+from mpidl.task.limits import LIMITS, Limit
 
 
 def check_settings(config: Config) -> None:
@@ -21,6 +22,9 @@ def check_settings(config: Config) -> None:
     if config.task.prediction is not None:
         what = "a module with training_step computes its own metrics and predictions"
         raise ConfigError(what, setting="task.prediction", remedy="remove task.prediction")
+    if any(isinstance(entry, Limit) for entry in config.task.limit_entries.values()):
+        what = "a module with training_step computes its own predictions"
+        raise ConfigError(what, setting=LIMITS, remedy=f"remove {LIMITS}, and apply them there")
 
 
 def check_standard(config: Config, model: Model) -> None:

@@ -1,4 +1,4 @@
-"""Reads a bounded and evenly spread sample of the training data."""
+"""Reads a bounded and evenly spread sample of the training data, or all of them in one pass."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from mpidl.data.storage.reader import Reader
 MAX_SAMPLES = 20_000
 MAX_FILES = 256  # or HDF5 groups, each of which takes a call to open
 READ_VALUES = 1 << 25  # of a read that joins several ranges
+SCAN_VALUES = 1 << 21  # of a batch of `read_all`
 PIECES = 64  # contiguous ranges, so that sorted data contribute all their parts
 
 
@@ -39,6 +40,18 @@ def read_survey(
         for group in join_pieces(pieces, READ_VALUES // size if is_joined else 0):
             for piece, arrays in cut_pieces(reader.read(group), group):
                 yield reader, [piece], arrays
+
+
+def read_all(
+    training: Reader | Mixture, names: list[str], rank: int = 0, ranks: int = 1
+) -> Iterator[Arrays]:
+    """Yield the unchecked values of one rank's part of all samples, in batches. Not collective."""
+    for part in readers_of(training):
+        with closing(part.reopen(names)) as reader:
+            size = sum(math.prod(field.shape) for field in reader.fields.values())
+            share = len(reader) * rank // ranks, len(reader) * (rank + 1) // ranks
+            for piece in split_ranges([share], max(1, SCAN_VALUES // size)):
+                yield reader.read([piece])
 
 
 def join_pieces(pieces: Ranges, max_samples: int) -> Iterator[Ranges]:

@@ -50,6 +50,7 @@ FLAG_MISSING = "data.flag_missing"
 ROBUST = "data.robust"
 RAMPS = "data.ramps"
 TABLE_SETTINGS = ROBUST, RAMPS, FLAG_MISSING
+BY_COMPONENT = ROBUST, RAMPS, LINEAR_PATH, CHANGE
 WINDOWS = 8  # that are drawn from each trajectory
 MAX_ROW_VALUES = 1 << 22
 THINNING = 3  # odd, because most grids have an even width
@@ -86,6 +87,10 @@ def find_run_obstacle(setting: str, config: Config, task: Task, manifest: Manife
         return "a stored training set (mpidl shard)"
     if setting in (ROBUST, LOG) and _has_given_scales(config) and not read_learned_spec(config):
         return "that data.mean and data.std are not set, because it replaces them"
+    if data.tensors and setting in BY_COMPONENT:
+        return "that data.tensors is not set, because it treats each component differently"
+    if data.tensors and setting == LOG and not read_log_request(data.log):
+        return "the names of its values, because the components of data.tensors must stay linear"
     obstacle = _find_task_obstacle(setting, task, manifest)
     learned = read_learned_spec(config) if obstacle and setting == LINEAR_PATH else None
     if learned and setting in select_transferable(learned, task.spec).settings:

@@ -5,13 +5,10 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
 
 import numpy as np
 
-from mpidl.data.schema.axes import PAST, channel_shape
 from mpidl.data.schema.decades import MANY_DECADES, count_decades, find_common_sign
-from mpidl.data.schema.field import MAX_CHANNELS, is_cut
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.storage.mixture import Mixture
@@ -19,12 +16,11 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
 from mpidl.messages import list_names
+from mpidl.modeling.fields.channels import Channels, describe_channels, name_variable
 from mpidl.modeling.fields.survey import read_survey
-from mpidl.task import FieldSpec, Task
-from mpidl.task.columns import list_columns
+from mpidl.task import Task
 from mpidl.task.log_scale import LOG, Doubles, FittedLog, LogScale
 from mpidl.task.regression import Regression
-from mpidl.task.rollout import Rollout
 
 SURVEY_VALUES = 1 << 22
 SURVEY_SAMPLES = 4  # at least, however large they are
@@ -36,76 +32,22 @@ MAX_NAMED = 8
 NOTHING_WIDE = "no input or target spreads over many decades; name those that should have it"
 
 
-class _Channels(NamedTuple):
-    """The channels of a field, as the model gets them.
-
-    Attributes:
-        names: The variable of each channel, or one for all channels. Channels with the same name
-            share their scale, as the steps of a window and their forecast do.
-        order: The stored axes in the model's order.
-        scales: The mean and the standard deviation without `data.log`.
-    """
-
-    field: FieldSpec
-    names: list[str]
-    order: tuple[int, ...]
-    scales: tuple[Sequence[float], Sequence[float]]
-    is_grid: bool
-
-
-def _name_variable(field: FieldSpec) -> str:
-    return str((field.reference or {}).get(PAST) or field.name)
-
-
-def _describe_channels(task: Task, field: FieldSpec) -> _Channels:
-    order = field.order
-    scales: tuple[Sequence[float], Sequence[float]] = field.mean[: len(field.std)], field.std
-    if isinstance(task, Rollout):
-        frames = next(f for group in task.field_groups for f in group if f.spec.name == field.name)
-        order = frames.order
-        axes = order[len(order) - len(frames.components) :]
-        scales = frames.scales[0].tolist(), frames.scales[1].tolist()
-    elif field.repeated_over or field.axes:
-        axes = order[len(field.arrangement.space) :]
-    elif channel_shape(field.shape, task.spec.layout) == field.shape:
-        axes = order[-1:]
-    else:
-        axes = ()
-    is_window = is_cut(field) and len(field.shape) > 0
-    sizes = [1 if is_window and axis == 0 else field.shape[axis] for axis in axes]
-    count = math.prod(sizes)
-    columns = list_columns(task.spec, [field])
-    name = _name_variable(field)
-    if columns[0].name != field.name and len(columns) == 1:
-        name = columns[0].name
-    names = [name]
-    has_levels = len(field.mean) > 1 or "channel" in (field.axes or ())
-    if count > 1 and (len(columns) == count or (has_levels and count <= MAX_CHANNELS)):
-        levels = [f"{name}[{level}]" for level in range(count)]
-        if len(columns) == count:
-            levels = [column.name for column in columns]
-        numbers = np.broadcast_to(np.arange(count).reshape(sizes), [field.shape[n] for n in axes])
-        names = [levels[number] for number in numbers.flat]
-    is_grid = any(axis not in axes for axis in range(is_window, len(field.shape)))
-    return _Channels(field, names, order, scales, is_grid)
-
-
-def _list_channels(task: Task, manifest: Manifest) -> list[_Channels]:
+def _list_channels(task: Task, manifest: Manifest) -> list[Channels]:
     """Return the channels of all inputs and targets that are real numbers."""
     fields = [field for field in task.spec.features if not field.is_integer]
     if isinstance(task, Regression) and task.is_normalized:
         fields += task.spec.target.fields
-    listed = [_describe_channels(task, f) for f in fields if not manifest.fields[f.name].classes]
+    listed = [describe_channels(task, f) for f in fields if not manifest.fields[f.name].classes]
     by_field = {channels.field.name: channels for channels in listed}
     for past in listed:
-        name = _name_variable(past.field)
+        name = name_variable(past.field)
         if name in by_field and {*by_field[name].names} != {*past.names}:  # they are arranged apart
             for key in (name, past.field.name):
                 by_field[key] = by_field[key]._replace(names=[name])
     return list(by_field.values())
 
 
-def _read_values(listed: Sequence[_Channels], training: Reader | Mixture) -> dict[str, np.ndarray]:
+def _read_values(listed: Sequence[Channels], training: Reader | Mixture) -> dict[str, np.ndarray]:
     """Return a sample of the known values of each variable."""
     if not listed:
         return {}
@@ -125,7 +67,7 @@ def _read_values(listed: Sequence[_Channels], training: Reader | Mixture) -> dic
 
 
 def _find_wide(
-    task: Task, listed: Sequence[_Channels], values: Mapping[str, np.ndarray]
+    task: Task, listed: Sequence[Channels], values: Mapping[str, np.ndarray]
 ) -> list[str]:
     """Return the variables that spread over many decades."""
     grids = {name for channels in listed if channels.is_grid for name in channels.names}
@@ -140,11 +82,11 @@ def _find_wide(
     return wide
 
 
-def _expand_request(listed: Sequence[_Channels], request: Mapping[str, float]) -> dict[str, float]:
+def _expand_request(listed: Sequence[Channels], request: Mapping[str, float]) -> dict[str, float]:
     """Replace the names of whole fields by their variables. A variable's own entry wins."""
     known = {name: [name] for channels in listed for name in channels.names}
     for channels in listed:
-        for name in (channels.field.name, _name_variable(channels.field)):
+        for name in (channels.field.name, name_variable(channels.field)):
             known.setdefault(name, channels.names)
     if unknown := [name for name in request if name not in known]:
         what = f"{LOG} names {unknown[0]!r}, which is no normalized input or target of real numbers"
@@ -227,7 +169,7 @@ def name_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> 
     for channels in _list_channels(task, manifest):
         if fitted := logs.get(channels.field.name):
             is_log = fitted.scale.is_log
-            whole = _name_variable(channels.field)
+            whole = name_variable(channels.field)
             if is_log.all() and channels.names[0] == f"{whole}[0]":
                 names.append(whole)
             else:

@@ -1,0 +1,1 @@
+"""Resolves `task.limits`, and finds the limits that training data press against."""
