@@ -234,11 +234,9 @@ def test_no_file_is_overwritten_unasked(name, capsys):
 @pytest.mark.parametrize(
     ("layers", "shape", "cause"),
     [
-        (lambda: [nn.Dense(4), nn.LayerNorm()], (3,), "layer_norm1"),
-        (lambda: [nn.Residual(nn.Dense(3))], (3,), "residual1"),
-        (lambda: [nn.Dense(4)], (5, 3), "not a vector"),
+        (lambda: [nn.Residual(nn.Conv1D(3, 1))], (5, 3), "(Conv1D)"),
         (lambda: [nn.Dense(1500)], (1500,), "2,000,000"),
-        (lambda: [nn.Dense(1)], (5000,), "256 KiB"),
+        (lambda: [nn.Dense(1)], (20_000,), "1,024 KiB"),
     ],
 )
 def test_other_models_are_sent_to_onnx(layers, shape, cause, capsys):
@@ -315,16 +313,3 @@ def test_a_module_with_two_inputs(kernels, rng):
     command("export run net.c --input-dtype float32")
     expected = mpidl.load_model("run")(fields)
     np.testing.assert_allclose(call_from_c(x).predictions[0][:, 0], expected, atol=1e-4)
-
-
-@needs_torch
-@pytest.mark.slow
-def test_a_module_that_does_not_convert(rng, capsys):
-    x = rng.normal(size=(24, 3)).astype("f4")
-    shard_arrays(
-        {"a": x[:, :2], "b": x[:, 2], "y": x[:, 0]}, 16, "--feature a --feature b --label y"
-    )
-    Path("net.py").write_text(TWO_INPUTS.format("sin", ""))
-    train(model={"name": "net.py:Net"})
-    assert main(["export", "run", "net.c"]) == 1
-    assert re.search(r"operation sin(?s:.*)ONNX", capsys.readouterr().err)

@@ -90,10 +90,12 @@ def test_a_rounded_formula_in_float64_gets_a_warning(capsys):
         lambda m, x: torch.cat([m.net(x), torch.ones(x.shape[0], 3)], 1),
     ],
 )
-def test_other_joins_are_no_scaling(function, capsys):
-    mpidl.save_model("model.h5", convert(Function(function), (3,)))
-    assert main(["export", "model.h5", "net.c"]) == 1
-    assert "branches" in capsys.readouterr().err
+def test_a_converted_module_that_branches(function, rng):
+    module = Function(function)
+    command(f"export {mpidl.save_model('model.h5', convert(module, (3,)))} net.c")
+    x = rng.normal(size=(7, 3))
+    expected = module(torch.tensor(x).float()).detach()
+    np.testing.assert_allclose(call_from_c(x).predictions[0], expected, atol=1e-5)
 
 
 @pytest.mark.parametrize(
