@@ -60,6 +60,7 @@ class Earlier:
             integers=any(field.dtype for field in spec.features),
             uses_axes=expects_axes(spec),
             reader=reader.read,
+            label_names=spec.target.columns,
         )
         kept = [(f.name, f.mean, f.std) for f in (*spec.features, *spec.target.fields)]
         purpose = f"{kept!r} with its plan"  # must not change: it names folders

@@ -26,15 +26,22 @@ class ResumedRun:
     Attributes:
         uses_axes: Whether the run has read an `xarray.Dataset` by its axes, and not as a dict.
         marks_columns: Whether the label records that y had the shape (n, 1).
+        label_names: The columns that the label records.
     """
 
     settings: dict[str, Any]
     uses_axes: bool
     marks_columns: bool
+    label_names: tuple[str, ...]
 
     def adapt(self, wish: SampleOptions) -> SampleOptions:
         """Return options that store the same samples as the run's first call."""
-        return replace(wish, uses_axes=self.uses_axes, marks_columns=self.marks_columns)
+        return replace(
+            wish,
+            uses_axes=self.uses_axes,
+            marks_columns=self.marks_columns,
+            label_names=self.label_names,
+        )
 
 
 def read_resumed_run(output: str | None, context: Context) -> ResumedRun | None:
@@ -54,5 +61,7 @@ def _read_newest(run: Path) -> ResumedRun | None:
             spec = read_input_spec(meta, str(file))
             is_marked = any(GIVEN_AS in (label.reference or {}) for label in spec.target.fields)
             uses_axes = spec.plan is not None and spec.plan.from_xarray
-            return ResumedRun(stored_settings(meta, file), uses_axes, is_marked)
+            return ResumedRun(
+                stored_settings(meta, file), uses_axes, is_marked, spec.target.columns
+            )
     return None

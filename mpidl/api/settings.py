@@ -279,7 +279,7 @@ def choose_settings(
         given = merge_settings(given, {"data": {"log": AUTO}})
     if "model" not in given and tree["task"]["name"] == "regression" and may_be_exact(facts):
         with suppress(MpidlError):  # the run reports invalid settings and data
-            return _choose_exact_recipe(given, facts) or tree
+            return _follow_trial(given, facts) or tree
     return tree
 
 
@@ -318,8 +318,8 @@ def keep_stored_settings(tree: Tree, given: Tree, stored: Tree) -> Tree:
     return tree | {name: _merge(name, kept[name], given.get(name, {})) for name in CHOSEN}
 
 
-def _choose_exact_recipe(given: Tree, facts: Facts) -> Tree | None:
-    """Return the settings with the recipe for exact data, if a trial favors it."""
+def _follow_trial(given: Tree, facts: Facts) -> Tree | None:
+    """Return the settings with the scales and the recipe that a trial favors, if there is one."""
     from mpidl.modeling.transforms.advice import find_linear_path_obstacle
     from mpidl.train.recipe_trial import try_recipes
 
@@ -332,9 +332,12 @@ def _choose_exact_recipe(given: Tree, facts: Facts) -> Tree | None:
         exact = _add_exact_recipe(given, one_rank)
         if not find_linear_path_obstacle(usual, training):
             exact["task"].setdefault("linear_path", AUTO)
-        trial = try_recipes(usual, build(exact), training)
-    if trial is None:
-        return None
+        choices = try_recipes(usual, build(exact), training)
+    if choices.log is not None:
+        logger.info(choices.describe_scales())
+        given = merge_settings(given, {"data": {"log": list(choices.log) or False}})
+    if (trial := choices.exact) is None:
+        return _complete(given, "", facts)
     logger.info(f"using {trial.describe()}")
     tree = _add_exact_recipe(given, facts, trial)
     if trial.has_linear_path:

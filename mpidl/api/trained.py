@@ -301,7 +301,9 @@ class Trained:
         if scored and y is None and self.spec.target.fields:
             raise DataError("there are no labels", where="y", remedy="give a label for each sample")
         if scored and y is not None:
-            arrays[self._label()] = coding_of(self.spec).encode(read_labels(y))
+            arrays[self._label()] = coding_of(self.spec).encode(
+                read_labels(y, self.spec.target.columns)
+            )
         lengths = {len(array) for array in arrays.values()}
         if len(lengths) > 1:
             what = "x and y have different numbers of samples"

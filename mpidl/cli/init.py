@@ -33,7 +33,7 @@ from mpidl.usercode.code import is_code
 if TYPE_CHECKING:
     from mpidl.config import Config
     from mpidl.config.suggest import Block, Facts, Suggestion
-    from mpidl.config.suggest.exact import RecipeTrial
+    from mpidl.config.suggest.exact import TrialChoices
     from mpidl.config.suggest.refine import TransformAdvice
     from mpidl.data.schema.manifest import Manifest
     from mpidl.data.storage.mixture import Mixture
@@ -338,7 +338,7 @@ def _open_training(facts: Facts) -> Mixture:
 def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Suggestion]:
     """Inspect the data, and choose a built-in model with its transforms."""
     from mpidl.config.suggest import refine, suggest
-    from mpidl.config.suggest.exact import apply_exact_recipe, may_be_exact
+    from mpidl.config.suggest.exact import apply_exact_recipe, apply_scales, may_be_exact
     from mpidl.config.suggest.patches import add_patches
     from mpidl.data.schema.axes import may_have_channels_first
     from mpidl.modeling.limits.advice import suggest_limits
@@ -370,9 +370,11 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
     with route_notes(lambda text: None), _open_training(facts) as training:  # `check` has the notes
         advice = advise_transforms(_build_quietly(blocks), training)
         blocks = refine.add_transforms(blocks, facts, advice)
-        has_trial = may_be_exact(facts) and not args.model
-        if has_trial and (trial := _try_recipes(facts, advice, training)):
-            blocks = apply_exact_recipe(blocks, facts, trial)
+        if may_be_exact(facts) and not args.model:
+            choices = _try_recipes(facts, advice, training)
+            blocks = apply_scales(blocks, choices)
+            if choices.exact:
+                blocks = apply_exact_recipe(blocks, facts, choices.exact)
         limits = suggest_limits(_build_quietly(blocks), training)
     blocks = tuple(
         replace(block, settings=(*block.settings, *limits)) if block.name == "task" else block
@@ -381,7 +383,7 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
     return facts, replace(suggestion, blocks=blocks)
 
 
-def _try_recipes(facts: Facts, advice: TransformAdvice, training: Mixture) -> RecipeTrial | None:
+def _try_recipes(facts: Facts, advice: TransformAdvice, training: Mixture) -> TrialChoices:
     """Run the trial with the settings for one rank, so that --ranks cannot change its result."""
     from mpidl.config.suggest import refine, suggest
     from mpidl.config.suggest.exact import apply_exact_recipe

@@ -10,8 +10,9 @@ from itertools import pairwise
 from typing import cast
 
 from mpidl.modeling.preprocessing_notes import doubt_classes, is_scaled
-from mpidl.report.comparison import POOLED, BaselineComparison
+from mpidl.report.comparison import BaselineComparison
 from mpidl.task import InputSpec
+from mpidl.task.metrics import POOLED
 
 MANY_STEPS = 10_000  # from here on, the length of a run is no likely cause of a failure
 IMBALANCED = 0.8  # fraction of the samples in the largest class

@@ -24,7 +24,7 @@ from mpidl.modeling.baselines.user_metrics import isolate_metrics
 from mpidl.modeling.history.leaks import Leak
 from mpidl.task import Evaluation, Task, format_metric, is_larger_better
 from mpidl.task.classification import Classification
-from mpidl.task.metrics import LOG_PREFIX, MEDIAN_ERROR
+from mpidl.task.metrics import LOG_PREFIX, MEDIAN_ERROR, POOLED
 from mpidl.task.variables import Quantity, list_quantities
 
 Verdict = Literal["beats", "ties", "loses", "undecided"]
@@ -38,7 +38,6 @@ MAX_OFFSET = 1000  # in standard deviations; targets with a larger one may be st
 ONLY_LINEAR = "the network did not help: the best model is its linear path alone (task.linear_path)"
 R2_RESOLUTION = 1e-4  # the smallest relative error that follows from a stored R2
 MAX_LISTED = 8  # quantities in a line of text
-POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantities together
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
 
 

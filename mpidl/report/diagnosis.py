@@ -20,6 +20,7 @@ from mpidl.report.causes import FALLEN, FEW, MANY_STEPS, LearningCurves, has_div
 
 PRECISE = 0.01  # relative error below which a model needs no advice
 JUMP = 10  # factor by which the training loss rises in a divergence
+SETBACK = 1.5  # factor by which the validation loss then rises at least
 OVERFIT = 1.2  # factor by which the validation loss rises from its minimum
 CLOSE = 3  # largest ratio of the validation loss to the training loss of a run that underfits
 LONGER = 4  # factor for the length of the next run
@@ -177,8 +178,24 @@ class _Run:
         for start, level, low in zip(starts, levels, accumulate(levels, min), strict=True):
             if level > max(JUMP * low, 0.3 * self._untrained) and self.training.end > low / 2:
                 step = self.training.steps[start]
-                return f"the training loss jumped from {low:.3g} to {level:.3g} near step {step:,}"
+                if self._is_confirmed(step):
+                    jump = f"from {low:.3g} to {level:.3g} near step {step:,}"
+                    return f"the training loss jumped {jump}"
         return ""
+
+    def _is_confirmed(self, step: int) -> bool:
+        """Return whether the validation curve, if there is one, shows a setback at a step.
+
+        Single batches can differ widely, as when only a few of them contain a discontinuity.
+        """
+        points = list(zip(self.validation.steps, self.validation.losses, strict=True))
+        before = [loss for at, loss in points if at < step]
+        after = [loss for at, loss in points if at >= step]
+        if not after:
+            return True
+        if not before:  # the harm then shows as a model that is hardly better than a new one
+            return after[0] > FALLEN * self.training.losses[0]
+        return max(after) > SETBACK * min(before)
 
     def _describe_explosion(self) -> str:
         """Describe a training loss far above that of an untrained model, which harms the units."""
@@ -195,6 +212,8 @@ class _Run:
         if not is_undone and losses[index + 1] < 2 * self._untrained:
             return ""  # a batch with an outlier has no effect on the next ones
         step = self.training.steps[index]
+        if not self._is_confirmed(step):
+            return ""
         return f"the training loss rose from {losses[0]:.3g} to {peak:.3g} at step {step:,}"
 
     def _describe_rise(self) -> str:
@@ -207,7 +226,7 @@ class _Run:
             return ""
         best, last = min(self.validation.losses), self.validation.end
         factor = 2 if last > 0.3 * self._untrained else 10 * JUMP  # small losses fluctuate more
-        if last > factor * best and end > 1.5 * best:
+        if last > factor * best and end > 1.5 * best and last > PRECISE**2 * self._untrained:
             return f"the validation loss rose from {best:.3g} to {last:.3g}, with the training loss"
         return ""
 

@@ -130,6 +130,8 @@ def describe_bounds(name: str, low: float | None, high: float | None) -> str:
     """Return an inequality such as "0 <= albedo <= 1", or "" if there is no bound."""
     if low is None:
         return "" if high is None else f"{name} <= {high:g}"
+    if low == high:
+        return f"{name} = {low:g}"
     return f"{name} >= {low:g}" if high is None else f"{low:g} <= {name} <= {high:g}"
 
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 import numpy as np
 
 from mpidl.task.log_scale import LogScale
-from mpidl.task.metrics import LOG_PREFIX, MEDIAN_ERROR, Metric, Scored, Sums, to_host
+from mpidl.task.metrics import LOG_PREFIX, MEDIAN_ERROR, NRMSE, Metric, Scored, Sums, to_host
 
 Result = TypeVar("Result")
 DECADES = 8  # of the histogram, on each side of an error of 100 %
@@ -54,6 +54,6 @@ def mark_as_log(results: Mapping[str, Result], linear: Collection[str]) -> dict[
     """Rename "rmse" to "log_rmse", and "rmse[NAME]" too unless NAME is in `linear`."""
     renamed = {}
     for key, value in results.items():
-        keeps_name = key == MEDIAN_ERROR or key.partition("[")[2][:-1] in linear
+        keeps_name = key in (MEDIAN_ERROR, NRMSE) or key.partition("[")[2][:-1] in linear
         renamed[key if keeps_name else LOG_PREFIX + key] = value
     return renamed

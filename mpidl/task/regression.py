@@ -38,9 +38,10 @@ from mpidl.task.spec import (
     join_shapes,
     normalization,
 )
-from mpidl.task.variables import TargetVariable, VariableErrors
+from mpidl.task.variables import TargetVariable, VariableErrors, list_quantities
 
 ONE_LOGIT = '; for a module with one logit, set only loss.name = "torch.nn:BCEWithLogitsLoss"'
+MAX_SCALE_RATIO = 10  # of the spreads of targets whose errors can be pooled
 
 
 class Regression(Task):
@@ -267,13 +268,31 @@ class Regression(Task):
         fields = self.spec.target.fields
         if len(fields) == self.channels:
             names = [field.name for field in fields]
-        metrics: list[Metric] = [RegressionErrors(self.channels, center, names)]
+        # A metric in decades must not include the targets that are linear.
+        pooled = self._target_log.is_log if self._target_log else None
+        errors = RegressionErrors(
+            self.channels, center, names, pooled=pooled, are_comparable=self._are_comparable()
+        )
+        metrics: list[Metric] = [errors]
         by_name = VariableErrors(self.locate_variables(), names if self.channels <= LISTED else ())
         if by_name.size:
             metrics.append(by_name)
         if limits := self.spec.target.limits:
             metrics.append(LabelsBeyondLimits(limits, self._label_spreads))
         return metrics
+
+    def _are_comparable(self) -> bool:
+        """Return whether one error can describe all targets, as their units and scales agree."""
+        if self._target_log:
+            return bool(self._target_log.is_log.all())
+        quantities = list_quantities(self.locate_variables(), self.spec.plan)
+        units = {quantity.units for quantity in quantities}
+        if len(units - {""}) > 1:
+            return False
+        if "" not in units or (len(quantities) == 1 and self.channels > LISTED):
+            return True  # the values of a profile or a spectrum may have any spread
+        spreads = self._label_spreads[self._label_spreads != 1]  # 1 stands for a constant
+        return not len(spreads) or spreads.max() <= MAX_SCALE_RATIO * spreads.min()
 
     def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
         return self._stored_targets(arrays).astype(np.float64, order="C")

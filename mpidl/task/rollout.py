@@ -187,12 +187,16 @@ class RolloutErrors(Metric):
     Args:
         frames: Number of predicted frames per sample.
         variables: The channels of each variable.
+        pooled: The variables that count in the RMSE over all of them. By default all do.
     """
 
     _takes_log_scale = True
 
-    def __init__(self, frames: int, variables: Mapping[str, slice] | None = None) -> None:
+    def __init__(
+        self, frames: int, variables: Mapping[str, slice] | None = None, pooled: Sequence[int] = ()
+    ) -> None:
         self.frames = frames
+        self._pooled = list(pooled) or slice(None)
         self.variables = variables or {"": slice(None)}
         # For each variable: squared and relative errors of each frame; elements, samples
         self.size = len(self.variables) * (2 * frames + 2)
@@ -239,7 +243,10 @@ class RolloutErrors(Metric):
         "[name]" has the errors of one variable.
         """
         rows = sums.reshape(len(self.variables), -1)
-        parts = {"": rows.sum(axis=0)}
+        whole = rows.sum(axis=0)
+        for column in (slice(self.frames), -2):  # the squared errors, and their number
+            whole[column] = rows[self._pooled, column].sum(axis=0)
+        parts = {"": whole}
         if len(rows) > 1:
             parts |= {f"[{name}]": row for name, row in zip(self.variables, rows, strict=True)}
         return {
@@ -557,7 +564,8 @@ class Rollout(Task):
 
     # --- results ---
     def make_metrics(self) -> list[Metric]:
-        metrics: list[Metric] = [RolloutErrors(self.ahead, self._channels)]
+        logarithmic = [n for n, variable in enumerate(self._variables) if variable.spec.log]
+        metrics: list[Metric] = [RolloutErrors(self.ahead, self._channels, logarithmic)]
         by_name = VariableErrors(self.locate_variables(), self._channels)
         return [*metrics, by_name] if by_name.size else metrics
 

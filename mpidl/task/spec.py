@@ -273,6 +273,11 @@ class TargetSpec(msgspec.Struct, frozen=True):
         """The comma-separated names of the label fields, for messages."""
         return ", ".join(field.name for field in self.fields)
 
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The column names that the label fields record."""
+        return tuple(column for field in self.fields for column in field.columns)
+
 
 class StepData(msgspec.Struct, frozen=True):
     """The fields of a custom step's training set, and the plan with which they were read."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -11,14 +11,19 @@ from msgspec.structs import fields
 
 from mpidl.checkpoint import SUFFIX
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.data.admission import readers_of
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DataError
 from mpidl.files import write_value
 from mpidl.files.outages import retrying
 from mpidl.log import logger
-from mpidl.modeling.history.ranges import measure_ranges
+from mpidl.modeling.history.ranges import (
+    count_table_columns,
+    list_table_fields,
+    measure_ranges,
+    scan_extents,
+)
 from mpidl.modeling.normalization import require_pretrained_normalization
 from mpidl.report.stored import RANGES
 from mpidl.storage import choose_protection
@@ -100,17 +105,37 @@ def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context:
     context.on_root(retrying(copy), "copying the function of --open")
 
 
-def store_ranges(parts: Parts) -> None:
-    """Store the ranges of a table's columns for `predict`. On one rank; a failure is a note."""
-    config = parts.plan.config
+def store_ranges(parts: Parts, should_stop: Callable[[], bool]) -> None:
+    """Store the ranges of a table's columns, from one pass over all training rows. Collective.
+
+    The run has finished, and `predict` works without ranges, so a failure is only a note.
+    """
+    config, training, context = parts.plan.config, parts.data.train, parts.data.context
     if config.privacy.is_on or config.data.custom_splits:
         return
-    # Reading a few rows of a large dataset without block checksums would hash each of their shards.
-    readers = readers_of(parts.data.train)
-    if any(reader.verifies_on_read and not reader.manifest.shards[0].index for reader in readers):
+    if parts.task.spec.task != CUSTOM and parts.model.takes_ids:
         return
-    if parts.task.spec.task == CUSTOM or not parts.model.takes_ids:
+    fields = list_table_fields(parts.task, training)
+    extents = np.full((2, sum(map(count_table_columns, fields))), np.inf)
+    problem = ""
+    try:
+        for batch in scan_extents(fields, training, context) if fields else ():
+            np.fmin(extents, batch, out=extents)
+            if should_stop():
+                problem = "the job must stop; resume the run to measure it"
+                break
+    except Exception as error:
+        problem = str(error)
+    problems = context.allgather_object(problem, str)
+    all_reduce(extents, op="min", comm=context)
+
+    def write() -> None:
         try:
-            RANGES.write(Path(config.train.output), measure_ranges(parts.task, parts.data.train))
-        except Exception as error:  # the run has finished, and `predict` works without ranges
+            if any(problems):
+                raise DataError(max(problems))
+            ranges = measure_ranges(parts.task, training, extents) if fields else None
+            RANGES.write(Path(config.train.output), ranges)
+        except Exception as error:
             logger.info(f"predictions will not check the range of their inputs: {error}")
+
+    context.on_root(write, "measuring the columns")

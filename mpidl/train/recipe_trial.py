@@ -1,12 +1,15 @@
-"""Measures whether a regression of vectors needs the usual recipe or the recipe for exact data.
+"""Measures which recipe suits a regression of vectors, and which scale each of its targets.
 
-Both recipes train briefly on a bounded sample of the training set, in one process and with a fixed
-seed. The result therefore depends on neither the ranks nor a validation set.
+The usual recipe and the recipe for exact data train briefly on a bounded sample of the training
+set, in one process and with a fixed seed. The result therefore depends on neither the ranks nor a
+validation set.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -16,7 +19,7 @@ from threadpoolctl import threadpool_limits
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.config import Config
-from mpidl.config.suggest.exact import RecipeTrial
+from mpidl.config.suggest.exact import RecipeTrial, TrialChoices
 from mpidl.config.transforms import settle_transforms
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import list_indices
@@ -27,15 +30,19 @@ from mpidl.modeling.baselines.fitting import read_training_sample
 from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.modeling.baselines.ridge import Matrix, cross_validate_ridge
 from mpidl.modeling.build import build_model, build_optimizer
+from mpidl.modeling.fields.channels import name_target_channels
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.transforms.automatic import choose_transforms
 from mpidl.modeling.transforms.fit import fit_transforms
+from mpidl.modeling.transforms.log import fit_logs, list_logs
 from mpidl.modeling.transforms.skip import UNFITTED_DENSE_PATH, list_rows, measure_spread
 from mpidl.nn import Model
 from mpidl.nn.losses.builtin import MSELoss
 from mpidl.optim.schedules import LearningRate
 from mpidl.storage import current_operation
 from mpidl.task import AUTO, Task
+from mpidl.task.regression import Regression
+from mpidl.train.scale_trial import fills_decades, find_log_fault
 from mpidl.train.step.passes import MicroBatchRunner
 
 MIN_ROWS, MAX_ROWS = 50, 5_000
@@ -50,6 +57,8 @@ WIN = 0.85  # ratio of the errors
 # Without a win, an error must be small enough to show that there is little noise. Even a clear win
 # shows nothing if both errors are large, as when an outlier has spoiled the fits.
 MAX_ERROR, MAX_ERROR_OF_WIN, MAX_ERROR_OF_CLEAR_WIN = 0.01, 0.1, 0.5
+MAX_LINEAR_SHARE = 0.3  # of a linear model's error; without a win, more shows only the noise
+UNLEARNED = 0.8  # error of a target that tells nothing about the recipes, as pure round-off does
 
 
 @dataclass(frozen=True)
@@ -60,34 +69,120 @@ class _Sample:
     is_held_out: NDArray[np.bool_]
 
 
-def try_recipes(usual: Config, exact: Config, training: Mixture) -> RecipeTrial | None:
-    """Return the trial's result if it favors the recipe for exact data, else None. Not collective.
+@dataclass(frozen=True)
+class _HeldOut:
+    """What one training has predicted for the held-out rows, as (rows, outputs).
+
+    Attributes:
+        names: The target of each output.
+        errors: Of the normalized predictions; NaN if the label is missing.
+        deviations: Of the normalized labels from their mean.
+        true: The labels, in the data's units.
+        predicted: In the data's units.
+        linear_errors: The `errors` of the linear path alone, if the recipe has one.
+    """
+
+    names: NDArray[np.str_]
+    errors: Matrix
+    deviations: Matrix
+    true: Matrix
+    predicted: Matrix
+    linear_errors: Matrix | None
+
+    def find_error(self, outputs: NDArray[np.bool_], errors: Matrix | None = None) -> Matrix:
+        """Return each row's squared error in some outputs, over the variance of their labels."""
+        squares = np.nansum(np.square(self.errors if errors is None else errors)[:, outputs], 1)
+        return np.asarray(squares * len(squares) / np.sum(self.deviations[:, outputs] ** 2))
+
+    @property
+    def is_learned(self) -> NDArray[np.bool_]:
+        """Which outputs are clearly better than the mean of their labels."""
+        squares, spread = (np.nansum(each**2, axis=0) for each in (self.errors, self.deviations))
+        return np.asarray(squares < UNLEARNED**2 * spread)
+
+
+def try_recipes(usual: Config, exact: Config, training: Mixture) -> TrialChoices:
+    """Return the scales of the targets, and the recipe that suits them. Not collective.
 
     There is no trial with few samples, or without the permission to train.
     """
     if len(training) < MIN_ROWS or not _may_train():
-        return None
+        return TrialChoices()
     # The number of ranks sets the number of threads, which would change the rounding.
     with route_messages(None), threadpool_limits(1), np.errstate(all="ignore"):
         sample = _read_sample(choose_task(training.manifest, exact), training)
         if len(sample.is_held_out) < MIN_ROWS:
-            return None
-        exact_rows = _measure_errors(exact, training, sample)
-        has_linear_path = bool(exact.task.linear_path)
+            return TrialChoices()
+        plain = _drop_linear_path(exact) if exact.task.linear_path == AUTO else exact
+        choices, plain_result = _choose_scales(plain, training, sample)
+        if choices.log is not None:
+            usual, exact = (_with_log(config, choices.log) for config in (usual, exact))
+        # With nearly collinear inputs, a linear path is steep, and the network cannot undo it.
+        results = {bool(plain.task.linear_path): plain_result}
         if exact.task.linear_path == AUTO:
-            # With nearly collinear inputs, it adds a steep function that the network cannot undo.
-            plain_rows = _measure_errors(_drop_linear_path(exact), training, sample)
-            if plain_rows.mean() < exact_rows.mean():
-                exact_rows, has_linear_path = plain_rows, False
-        usual_rows = _measure_errors(usual, training, sample)
-        # A few outliers can decide the mean, so the wins by row must pass a sign test too.
-        lead = np.sign(usual_rows - exact_rows).sum()
-    errors = math.sqrt(exact_rows.mean()), math.sqrt(usual_rows.mean())
-    trial = RecipeTrial(*errors, has_linear_path)
-    limit = MAX_ERROR
+            results[True] = _train_briefly(exact, training, sample)
+        recipe = _compare_recipes(results, _train_briefly(usual, training, sample))
+    return dataclasses.replace(choices, exact=recipe)
+
+
+def _compare_recipes(exact: Mapping[bool, _HeldOut], usual: _HeldOut) -> RecipeTrial | None:
+    """Return the errors if they favor the recipe for exact data, whose key is its linear path."""
+    outputs = np.any([result.is_learned for result in (*exact.values(), usual)], axis=0)
+    if not outputs.any():
+        return None
+    has_linear_path = min(exact, key=lambda key: exact[key].find_error(outputs).mean())
+    exact_rows, usual_rows = exact[has_linear_path].find_error(outputs), usual.find_error(outputs)
+    trial = RecipeTrial(math.sqrt(exact_rows.mean()), math.sqrt(usual_rows.mean()), has_linear_path)
+    # A few outliers can decide the mean, so the wins by row must pass a sign test too.
+    lead = np.sign(usual_rows - exact_rows).sum()
     if trial.exact < WIN * trial.usual and lead > 2 * math.sqrt(len(exact_rows)):
         limit = MAX_ERROR_OF_CLEAR_WIN if trial.is_clear_win else MAX_ERROR_OF_WIN
+        return trial if trial.exact < limit else None
+    limit = MAX_ERROR
+    if True in exact:
+        linear_error = math.sqrt(usual.find_error(outputs, exact[True].linear_errors).mean())
+        limit = min(limit, MAX_LINEAR_SHARE * linear_error)
     return trial if trial.exact < limit else None
+
+
+def _choose_scales(
+    config: Config, training: Mixture, sample: _Sample
+) -> tuple[TrialChoices, _HeldOut]:
+    """Return the values that stay logarithmic, and the result of `config` with these."""
+    by_log = _train_briefly(config, training, sample)
+    if config.data.log != AUTO:
+        return TrialChoices(), by_log
+    task = choose_task(training.manifest, config)
+    wide = list_logs(task, training.manifest, fit_logs(task, training, {}))
+    targets = [name for name in wide if name in by_log.names]
+    if not targets:
+        return TrialChoices(), by_log
+    inputs = [name for name in wide if name not in targets]
+    by_linear = _train_briefly(_with_log(config, inputs), training, sample)
+    faults = {}
+    for name in targets:
+        outputs = by_log.names == name
+        is_known = outputs & ~np.isnan(by_log.true)
+        if not by_linear.true[is_known].any():
+            continue
+        faults[name] = find_log_fault(
+            *(each[is_known] for each in (by_linear.true, by_log.predicted, by_linear.predicted)),
+            math.sqrt(by_log.find_error(outputs).mean()),
+            is_filled=fills_decades(by_linear.true[is_known]),
+        )
+    faults = {name: fault for name, fault in faults.items() if fault}
+    if not faults:
+        return TrialChoices(), by_log
+    is_secret = bool(current_operation().encrypted_inputs)  # the configuration is never encrypted
+    kept = tuple(wide[name] if is_secret else name for name in wide if name not in faults)
+    choices = TrialChoices(log=kept, faults={} if is_secret else faults)
+    if len(faults) == len(targets):
+        return choices, by_linear
+    return choices, _train_briefly(_with_log(config, kept), training, sample)
+
+
+def _with_log(config: Config, names: Sequence[str]) -> Config:
+    return replace(config, data=replace(config.data, log=tuple(names) or False))
 
 
 def _drop_linear_path(config: Config) -> Config:
@@ -115,15 +210,17 @@ def _read_sample(task: Task, training: Mixture) -> _Sample:
     return _Sample(arrays, random.permutation(groups.max() + 1)[groups] % HELD_OUT == 0)
 
 
-def _measure_errors(config: Config, training: Mixture, sample: _Sample) -> Matrix:
-    """Train a recipe, and return each held-out row's squared error over the targets' variance."""
+def _train_briefly(config: Config, training: Mixture, sample: _Sample) -> _HeldOut:
+    """Train a recipe on the sample, and predict its held-out rows."""
     # Encode the rows as a run would.
     config = settle_transforms(config, choose_transforms(config, training.manifest, has_step=False))
     task = choose_task(training.manifest, config)
     transforms = fit_transforms(_drop_linear_path(config), task, training)
     task = task.with_transforms(replace(transforms, skip=UNFITTED_DENSE_PATH))
-    x, y = list_rows(task, sample.arrays)
-    y = y[:, np.random.default_rng(0).permutation(y.shape[1])[:MAX_OUTPUTS]]
+    assert isinstance(task, Regression)
+    x, labels = list_rows(task, sample.arrays)
+    outputs = np.random.default_rng(0).permutation(labels.shape[1])[:MAX_OUTPUTS]
+    y = labels[:, outputs]
     held_out, fitted = np.flatnonzero(sample.is_held_out), np.flatnonzero(~sample.is_held_out)
     deviations = np.ma.masked_invalid(y[held_out]).anom(axis=0).filled(0)
 
@@ -140,8 +237,18 @@ def _measure_errors(config: Config, training: Mixture, sample: _Sample) -> Matri
     steps = config.train.epochs * math.ceil(len(training) / config.train.global_batch)
     _train(model, config, inputs[fitted], targets[fitted], config.train.steps or steps)
     errors = (model.forward(inputs[held_out])[0] - y[held_out]) * spread
-    squares = np.sum(errors**2, axis=1, where=~np.isnan(y[held_out]))
-    return np.asarray(squares * len(held_out) / np.sum(deviations**2))
+
+    def to_data_units(offsets: Matrix | float) -> Matrix:
+        rows = labels[held_out]
+        rows[:, outputs] += offsets
+        values = task._to_data_units(rows.reshape(-1, task.channels))
+        return np.asarray(values.reshape(rows.shape)[:, outputs])
+
+    names = np.array(name_target_channels(task))[outputs % task.channels]
+    linear_errors = y[held_out] * spread if config.task.linear_path else None
+    return _HeldOut(
+        names, errors, deviations, to_data_units(0.0), to_data_units(errors), linear_errors
+    )
 
 
 def _train(

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.api.inputs.arrays import to_numeric_array
+from mpidl.api.inputs.arrays import is_frame, to_numeric_array
 from mpidl.comm.context import Context
 from mpidl.data.schema.categories import find_case_twins, match_spelling, merge_spellings
 from mpidl.data.storage.described.slices import to_class_name
@@ -145,13 +145,29 @@ def typed(names: Sequence[str], kind: str) -> NDArray[Any]:
     return np.array(names).astype({"int": np.int64, "float": np.float64}.get(kind, np.str_))
 
 
-def read_labels(data: Any) -> NDArray[Any]:
+def list_label_names(data: Any) -> tuple[str, ...]:
+    """Return the distinct column names of a DataFrame, or the name of a Series; else ()."""
+    names = list(data.columns) if is_frame(data) else [getattr(data, "name", None)]
+    are_names = all(isinstance(name, str) and name for name in names)
+    return tuple(names) if are_names and len(set(names)) == len(names) else ()
+
+
+def order_labels(data: Any, names: Sequence[str]) -> Any:
+    """Return a DataFrame that has these columns in their order, and anything else unchanged."""
+    has_columns = len(names) > 1 and set(names) == set(list_label_names(data))
+    return data[list(names)] if has_columns else data
+
+
+def read_labels(data: Any, names: Sequence[str] = ()) -> NDArray[Any]:
     """Convert `y` to an array (n, *shape) of strings, booleans or numbers.
+
+    Args:
+        names: The order for a DataFrame that has these columns.
 
     Raises:
         DataError: A string label is missing, or the type is not supported.
     """
-    array = to_numeric_array(data, "y")
+    array = to_numeric_array(order_labels(data, names), "y")
     if array.ndim == 2 and array.shape[1] == 1:
         array = array[:, 0]
     if array.dtype.kind == "m":

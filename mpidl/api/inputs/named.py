@@ -11,7 +11,7 @@ import numpy as np
 
 from mpidl.api.inputs.given import is_names
 from mpidl.api.inputs.labeled import LabeledSamples, is_xarray_dataset
-from mpidl.api.inputs.labels import LABEL, TYPE, Coding, typed
+from mpidl.api.inputs.labels import LABEL, TYPE, Coding, order_labels, typed
 from mpidl.api.inputs.samples import Pair
 from mpidl.data.opener.conversion import convert_frame, find_result_kind
 from mpidl.data.opener.file import FileResults, with_results
@@ -118,7 +118,9 @@ def _as_table(x: Any, y: Any, spec: InputSpec) -> GivenFile | None:
         if isinstance(y, str) or (is_names(y) and {*y} <= {*frame.columns}):
             labels = [y] if isinstance(y, str) else y
         elif y is not None:
-            columns = np.reshape(np.asarray(fill_masked(y)), (len(frame), len(labels))).T
+            columns = np.reshape(
+                np.asarray(fill_masked(order_labels(y, labels))), (len(frame), len(labels))
+            ).T
             frame = frame.assign(**dict(zip(labels, columns, strict=True)))
     except ValueError as error:
         remedy = "give one value for each sample in each column, and in y"

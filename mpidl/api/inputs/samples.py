@@ -25,7 +25,15 @@ from mpidl.api.inputs.labeled import (
     fails_as_dict,
     is_xarray_dataset,
 )
-from mpidl.api.inputs.labels import LABEL, TYPE, Coding, LabelSummary, agree, read_labels
+from mpidl.api.inputs.labels import (
+    LABEL,
+    TYPE,
+    Coding,
+    LabelSummary,
+    agree,
+    list_label_names,
+    read_labels,
+)
 from mpidl.comm.context import Context
 from mpidl.comm.objects import largest
 from mpidl.data.custom.collation import is_pair
@@ -66,6 +74,7 @@ class SampleOptions:
         uses_axes: Read an `xarray.Dataset` by its axes, even if it could be read as a dict.
         marks_columns: Record in the label's field if y has the shape (n, 1), for a custom loss.
         needs_labels: False if a custom loss can take the inputs as its targets.
+        label_names: The columns of the training labels, if they are already fixed.
         reader: Replaces `read_samples`.
     """
 
@@ -80,6 +89,7 @@ class SampleOptions:
     reader: Callable[[Pair, SampleOptions, Context], tuple[Source, Coding]] | None = None
     marks_columns: bool = False
     needs_labels: bool = True
+    label_names: tuple[str, ...] | None = None
 
 
 def has_only_case_rules(reading: Mapping[str, Any]) -> bool:
@@ -242,12 +252,12 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
             check_complete(features, labels, missing=wish.missing)
         elif pair.x is not None:
             as_tokens = wish.tokens or wish.integers
-            names = [*map(str, pair.x.columns)] if is_frame(pair.x) else []
-            columns = {n: c for n, c in plan.columns.items() if n != "y" or n in names}
+            given = [*map(str, pair.x.columns)] if is_frame(pair.x) else []
+            columns = {n: c for n, c in plan.columns.items() if n != "y" or n in given}
             stored = Roles(missing=wish.missing, plan=ReadingPlan(columns))
             features = read_features(pair.x, wish.known, tokens=as_tokens, stored=stored)
             features = with_channels_last(features)
-            labels = None if pair.y is None else read_labels(pair.y)
+            labels = None if pair.y is None else read_labels(pair.y, wish.label_names or ())
             _check_lengths(features, labels)
             check_complete(features, labels, missing=wish.missing)
             if wish.marks_columns and labels is not None:
@@ -267,6 +277,10 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         if labels is not None:
             arrays[LABEL] = _encode_labels(labels, features, coding)
         source = _source(arrays, features, coding, wish)
+        names = list_label_names(pair.y) if wish.label_names is None else wish.label_names
+        are_columns = LABEL in arrays and (arrays[LABEL].shape[1:] or (1,)) == (len(names),)
+        if are_columns and (coding.real or len(names) > 1):
+            source = source.with_metadata({LABEL: {"columns": names}})
         if is_column and LABEL in arrays:
             reference = {**(_describe_label(coding).get("reference") or {}), GIVEN_AS: "column"}
             source = source.with_metadata({LABEL: {"reference": reference}})

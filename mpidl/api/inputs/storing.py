@@ -248,10 +248,13 @@ def store_samples(
     for split in shares:
         if split not in parts:
             notes.append(f"too few samples for a {split} part: all are trained on")
-    columns = (field.columns for field in source.fields.values() if field.columns)
+    columns = (f.columns for f in source.fields.values() if f.columns and f.role != "label")
     known: Known = {name: {} for name in next(columns, ())}
     uses_axes = bool(source.plan and source.plan.from_xarray)
-    like_training = replace(wish, coding=coding, known=known or None, uses_axes=uses_axes)
+    label_names = next((label.columns for label in source.labels.values()), ())
+    like_training = replace(
+        wish, coding=coding, known=known or None, uses_axes=uses_axes, label_names=label_names
+    )
     for split, samples in held_out.items():
         if isinstance(samples, Pair):
             other, _ = read(samples, like_training, context)

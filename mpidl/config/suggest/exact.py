@@ -7,12 +7,13 @@ measurements on which the values are based.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.config.suggest.refine import are_small_tensors
 from mpidl.config.suggest.training import BETA2, SAMPLES_A_RANK
+from mpidl.messages import list_names
 from mpidl.storage import current_operation
 
 ACTIVATION = "silu"
@@ -55,6 +56,41 @@ class RecipeTrial:
             f"the recipe for exact data: in a short trial, its held-out error was only "
             f"{self.exact:.2g} of the targets' spread (the usual recipe: {self.usual:.2g})"
         )
+
+
+@dataclass(frozen=True)
+class TrialChoices:
+    """What the trial has decided.
+
+    Attributes:
+        exact: None if the usual recipe applies.
+        log: The names for `data.log`; None if all values over many decades keep their logarithm.
+        faults: How the logarithm would harm each target that has lost it.
+    """
+
+    exact: RecipeTrial | None = None
+    log: tuple[str, ...] | None = None
+    faults: Mapping[str, str] = field(default_factory=dict)
+
+    def describe_scales(self) -> str:
+        """Return which targets over many decades stay linear, and why."""
+        by_fault: dict[str, list[str]] = {}
+        for name, fault in self.faults.items():
+            by_fault.setdefault(fault, []).append(repr(name))
+        parts = [f"{list_names(names)} ({fault})" for fault, names in by_fault.items()]
+        return f"a short trial has kept the linear scale for {'; '.join(parts) or 'some targets'}"
+
+
+def apply_scales(blocks: Sequence[Block], choices: TrialChoices) -> tuple[Block, ...]:
+    """Return the sections with the value of `data.log` that the trial has chosen."""
+    if choices.log is None:
+        return tuple(blocks)
+    why = f"a logarithmic scale for values over many decades; {choices.describe_scales()}"
+    chosen = Setting("log", list(choices.log) or False, why)
+    return tuple(
+        replace(block, settings=tuple(chosen if s.key == "log" else s for s in block.settings))
+        for block in blocks
+    )
 
 
 def may_be_exact(facts: Facts) -> bool:

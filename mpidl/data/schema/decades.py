@@ -7,6 +7,8 @@ import numpy as np
 MANY_DECADES = 3.0
 MAX_GRID_DECADES = 15
 MIN_VALUES = 30
+MAX_ROUND_OFF = 1e-6  # relative to the largest magnitude
+ROUND_OFF_MARGIN = 100
 
 
 def find_common_sign(values: np.ndarray) -> int:
@@ -14,17 +16,29 @@ def find_common_sign(values: np.ndarray) -> int:
     return int((values > 0).any()) - int((values < 0).any())
 
 
-def count_decades(values: np.ndarray, *, is_grid: bool) -> float:
-    """Return the decades between the 10th and the 90th percentile of the nonzero magnitudes.
+def find_round_off(values: np.ndarray) -> float:
+    """Return the magnitude up to which values are a solver's round-off, or 0 if nothing shows it.
 
-    The values on both sides of the median must spread too, or the result is reduced. Ordinary
-    values with a tail of huge or tiny ones, as from a diverged run, thus span few decades.
+    A quantity of one sign shows its round-off in the tiny values that have the other sign.
+    """
+    known = values[np.isfinite(values)]
+    small, large = sorted((float(known.max(initial=0)), -float(known.min(initial=0))))
+    return ROUND_OFF_MARGIN * small if small < MAX_ROUND_OFF * large else 0.0
+
+
+def count_decades(values: np.ndarray, *, is_grid: bool) -> float:
+    """Return the decades between the 10th and the 90th percentile of the magnitudes.
+
+    Zeros and round-off do not count. The values on both sides of the median must spread too, or the
+    result is reduced. Ordinary values with a tail of huge or tiny ones, as from a diverged run,
+    thus span few decades.
 
     Args:
         is_grid: Whether the values are points of a field. Around a pulse or a wave, a solver leaves
             tiny values without meaning. So a field with both signs or an extreme range gives 0.
     """
-    sizes = abs(values[np.isfinite(values) & (values != 0)].astype(np.float64))
+    sizes = abs(values[np.isfinite(values)].astype(np.float64))
+    sizes = sizes[sizes > find_round_off(values)]
     if len(sizes) < MIN_VALUES:
         return 0.0
     steps = np.diff(np.log10(np.quantile(sizes, (0.1, 0.3, 0.5, 0.7, 0.9), method="nearest")))

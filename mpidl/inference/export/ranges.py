@@ -1,13 +1,15 @@
 """The training range of a model's inputs, as far as an export may reveal it.
 
-Each limit is the value of a single record. It therefore stays out of `describe_columns`, which the
-server publishes.
+Each stored limit is the value of a single record. An export rounds it, and it stays out of
+`describe_columns`, which the server publishes.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import dataclass, field
+from fractions import Fraction
 from pathlib import Path
 
 import numpy as np
@@ -21,12 +23,14 @@ from mpidl.storage import choose_protection, is_sealed
 from mpidl.task import InputSpec
 
 METADATA_KEY = "training_range"
+MAX_SHARE_OF_WIDTH, MAX_SHARE_OF_LIMIT = 0.01, 0.1  # by which rounding may move a limit
+FLOAT32_BITS, FLOAT32_MIN_EXPONENT = 24, -149
 Limits = NDArray[np.float64]
 
 
 @dataclass(frozen=True)
 class TrainingRange:
-    """The smallest and the largest training value of each input.
+    """Limits just beyond the smallest and the largest training value of each input.
 
     Attributes:
         note: Where the limits come from, or why there are none. It completes "The training range".
@@ -104,11 +108,18 @@ def _is_confidential(predictor: Predictor, stored: ColumnRanges | None) -> bool:
 
 
 def _widen(low: float, high: float) -> tuple[float, float]:
-    """Include the decimal that a float32 limit stands for, such as 0.1 for 0.10000000149."""
-    return min(low, _to_decimal(low)), max(high, _to_decimal(high))
+    """Round both limits outward, so that each is a short decimal and no record's value."""
+    return -_round_up(-low, high - low), _round_up(high, high - low)
 
 
-@np.errstate(over="ignore")
-def _to_decimal(value: float) -> float:
-    single = np.float32(value)
-    return float(str(single)) if float(single) == value else value
+def _round_up(limit: float, width: float) -> float:
+    if not math.isfinite(limit):
+        return limit
+    # Tables are stored in float32, so a solver's double may be half a step beyond the limit.
+    exponent = math.frexp(limit)[1] - FLOAT32_BITS if limit else FLOAT32_MIN_EXPONENT
+    stepped = limit + math.ldexp(1, max(exponent, FLOAT32_MIN_EXPONENT))
+    slack = min(MAX_SHARE_OF_WIDTH * width, MAX_SHARE_OF_LIMIT * abs(limit))
+    if not slack:
+        return stepped
+    unit = Fraction(10) ** math.floor(math.log10(slack))
+    return float(math.ceil(Fraction(stepped) / unit) * unit)

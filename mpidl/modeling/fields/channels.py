@@ -15,6 +15,7 @@ from mpidl.data.schema.field import MAX_CHANNELS, is_cut
 from mpidl.errors import ConfigError, nearest
 from mpidl.task import FieldSpec, Task
 from mpidl.task.columns import list_columns
+from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
 
 T = TypeVar("T")
@@ -74,6 +75,15 @@ def describe_channels(task: Task, field: FieldSpec) -> Channels:
         names = [levels[number] for number in numbers.flat]
     is_grid = any(axis not in axes for axis in range(is_window, len(field.shape)))
     return Channels(field, names, order, scales, is_grid)
+
+
+def name_target_channels(task: Regression) -> list[str]:
+    """Return the name of each target channel. Those of a field without named levels share one."""
+    names: list[str] = []
+    for label, count in zip(task.spec.target.fields, task._count_channels(), strict=True):
+        channels = describe_channels(task, label).names
+        names += channels * (count // len(channels))
+    return names
 
 
 def select_named(entry: str, known: Mapping[str, Sequence[T]], setting: str, kind: str) -> list[T]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 import numpy as np
@@ -10,10 +10,12 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.missing import with_nan
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.log import logger
 from mpidl.modeling.baselines.fitting import read_training_sample
+from mpidl.modeling.fields.survey import read_all
 from mpidl.storage import current_operation
 from mpidl.task import FieldSpec, Task
 from mpidl.task.spec import CUSTOM, reading_spec
@@ -29,7 +31,8 @@ class ColumnRanges(msgspec.Struct, frozen=True):
 
     Attributes:
         fields: The minimum, median and maximum of each column, by field.
-        tolerated: The fraction of distant rows that the training data may have too.
+        tolerated: The fraction of distant rows that the training data may have too, if the ranges
+            come from a sample of them.
         is_confidential: Whether the run has read encrypted files. It still holds after the run has
             been decrypted.
     """
@@ -59,8 +62,8 @@ def _count_columns(field: FieldSpec) -> int:
     return count if count <= MAX_COLUMNS else 0
 
 
-def measure_ranges(task: Task, training: Reader | Mixture) -> ColumnRanges | None:
-    """Return the ranges in a bounded sample; None if no input is a table. Not collective."""
+def list_table_fields(task: Task, training: Reader | Mixture) -> list[FieldSpec]:
+    """Return the inputs whose columns have a range."""
     stored = training.manifest.fields
     features = task.spec.features
     if task.spec.task == CUSTOM:  # its integers may be ids
@@ -69,18 +72,43 @@ def measure_ranges(task: Task, training: Reader | Mixture) -> ColumnRanges | Non
             for name, field in training.fields.items()
             if field.role == "feature" and "float" in field.dtype and not field.ragged
         )
-    fields = [f for f in features if _count_columns(f) and not stored[f.name].classes]
-    if not fields:
-        return None
+    return [f for f in features if _count_columns(f) and not stored[f.name].classes]
+
+
+def scan_extents(
+    fields: Sequence[FieldSpec], training: Reader | Mixture, context: Context
+) -> Iterator[NDArray[np.float64]]:
+    """Yield the minima and the negated maxima of all columns, for each batch of this rank."""
+    stored = training.manifest.fields
+    for arrays in read_all(training, [field.name for field in fields], context.rank, context.size):
+        parts = [
+            with_nan(arrays[f.name], stored[f.name].fill).reshape(-1, _count_columns(f))
+            for f in fields
+        ]
+        extents = [[np.fmin.reduce(rows), np.fmax.reduce(rows)] for rows in parts]  # without NaN
+        yield np.concatenate(extents, axis=1, dtype=np.float64) * [[1], [-1]]
+
+
+def measure_ranges(
+    task: Task, training: Reader | Mixture, extents: NDArray[np.float64]
+) -> ColumnRanges:
+    """Return the ranges, whose medians come from a bounded sample. Not collective.
+
+    Args:
+        extents: The minimum of `scan_extents` over all batches of all ranks.
+    """
+    fields = list_table_fields(task, training)
     sample = read_training_sample(task, training, [field.name for field in fields])
     batches = [arrays for _, arrays in sample]
+    ends = np.cumsum([_count_columns(field) for field in fields])
     ranges = {}
-    for field in fields:
+    for field, (lows, highs) in zip(fields, np.split(extents, ends[:-1], axis=1), strict=True):
         values = np.concatenate([batch[field.name] for batch in batches], dtype=np.float64)
-        quantiles = np.quantile(values.reshape(-1, _count_columns(field)), [0, 0.5, 1], axis=0)
-        ranges[field.name] = list(map(tuple, quantiles.T.tolist()))
-    tolerated = MISSED_ROWS / len(values) if len(values) < len(training) else 0.0
-    return ColumnRanges(ranges, tolerated, bool(current_operation().encrypted_inputs))
+        medians = np.median(values.reshape(-1, _count_columns(field)), axis=0)
+        # A column without any value has only its imputed one.
+        columns = np.fmin(lows, medians), medians, np.fmax(-highs, medians)
+        ranges[field.name] = list(map(tuple, np.transpose(columns).tolist()))
+    return ColumnRanges(ranges, is_confidential=bool(current_operation().encrypted_inputs))
 
 
 def _find_limits(columns: list[tuple[float, float, float]]) -> NDArray[np.float64]:

@@ -7,11 +7,11 @@ from mpidl.config.suggest.facts import Setting
 from mpidl.data.storage.mixture import Mixture
 from mpidl.files import write_key
 from mpidl.messages import list_names
+from mpidl.modeling.fields.channels import name_target_channels
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.limits.setting import (
     find_automatic_obstacle,
     list_candidates,
-    name_target_channels,
     read_label_rows,
 )
 from mpidl.storage import current_operation

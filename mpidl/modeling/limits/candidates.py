@@ -17,6 +17,7 @@ ROUND_OFF = 1e-6  # relative to a target's range, or to the magnitude of a sum's
 SUM_ROUND_OFF = 1e-5  # text files often have six digits, and each term adds its error
 NEAR = 1e-3  # of the range
 PRESSING = 0.01  # fraction of the rows that must be near a bound
+MIN_FRACTION = 0.1  # that the largest value must exceed, to suggest an upper bound of 1
 MIN_ROWS = 30
 MAX_SUMMED = 256  # channels among which sums are searched
 
@@ -62,19 +63,19 @@ def find_bounds(name: str, values: Doubles) -> Iterator[BoundCandidate]:
     if len(values) < MIN_ROWS:
         return
     width = float(np.ptp(values))
-    # A constant 0 gets only a lower bound and a constant 1 only an upper one, as fractions do.
     sides: dict[Literal["min", "max"], Sequence[float]] = {
-        "min": NATURAL_BOUNDS[::-1] if width else NATURAL_BOUNDS[:1],
-        "max": NATURAL_BOUNDS if width else NATURAL_BOUNDS[1:],
+        "min": NATURAL_BOUNDS[::-1],
+        "max": NATURAL_BOUNDS,
     }
     for side, bounds in sides.items():
         for bound in bounds:
             is_pressed = np.mean(abs(values - bound) <= NEAR * width) >= PRESSING
             slack = ROUND_OFF * max(width, bound)
             candidate = BoundCandidate(name, side, bound, slack, bool(is_pressed))
-            # A temperature is above 1 too, but its natural bound is 0.
-            is_natural = is_pressed or (side, bound) in (("min", 0), ("max", 1))
-            if is_natural and candidate.holds(values):
+            # A temperature is above 1 too, and a viscosity below it, but neither is a fraction.
+            may_be_fraction = values.min() >= -slack and values.max() > MIN_FRACTION
+            is_plausible = bound == 0 or (side == "max" and may_be_fraction)
+            if (is_pressed or is_plausible) and candidate.holds(values):
                 yield candidate
                 break
 

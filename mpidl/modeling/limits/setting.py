@@ -17,7 +17,7 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.messages import list_names
-from mpidl.modeling.fields.channels import describe_channels, select_named
+from mpidl.modeling.fields.channels import name_target_channels, select_named
 from mpidl.modeling.fields.survey import read_all, read_survey
 from mpidl.modeling.limits.candidates import BoundCandidate, SumCandidate, find_bounds, find_sums
 from mpidl.task import AUTO, Task
@@ -45,15 +45,6 @@ class _Request:
     bounds: dict[tuple[str, str], float] = field(default_factory=dict)
     sums: dict[tuple[int, ...], float] = field(default_factory=dict)
     automatic: set[str] = field(default_factory=set)
-
-
-def name_target_channels(task: Regression) -> list[str]:
-    """Return the name of each target channel. Those of a field without named levels share one."""
-    names: list[str] = []
-    for label, count in zip(task.spec.target.fields, task._count_channels(), strict=True):
-        channels = describe_channels(task, label).names
-        names += channels * (count // len(channels))
-    return names
 
 
 def _locate(names: Sequence[str]) -> dict[str, list[int]]:

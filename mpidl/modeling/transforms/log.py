@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from mpidl.data.schema.decades import MANY_DECADES, count_decades, find_common_sign
+from mpidl.data.schema.decades import MANY_DECADES, count_decades, find_common_sign, find_round_off
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.storage.mixture import Mixture
@@ -66,6 +66,10 @@ def _read_values(listed: Sequence[Channels], training: Reader | Mixture) -> dict
     return {variable: np.concatenate(columns) for variable, columns in parts.items()}
 
 
+def _find_sign(values: np.ndarray) -> int:
+    return find_common_sign(values[abs(values) > find_round_off(values)])
+
+
 def _find_wide(
     task: Task, listed: Sequence[Channels], values: Mapping[str, np.ndarray]
 ) -> list[str]:
@@ -76,7 +80,7 @@ def _find_wide(
     has_wide_target = any(decades[name] >= MANY_DECADES for name in targets)
     wide = []
     for name, count in decades.items():
-        follows_target = has_wide_target and name not in targets and find_common_sign(values[name])
+        follows_target = has_wide_target and name not in targets and _find_sign(values[name])
         if count >= (SOME_DECADES if follows_target else MANY_DECADES):
             wide.append(name)
     return wide
@@ -88,6 +92,8 @@ def _expand_request(listed: Sequence[Channels], request: Mapping[str, float]) ->
     for channels in listed:
         for name in (channels.field.name, name_variable(channels.field)):
             known.setdefault(name, channels.names)
+        for position, name in enumerate(channels.names):
+            known.setdefault(f"{channels.field.name}[{position}]", [name])
     if unknown := [name for name in request if name not in known]:
         what = f"{LOG} names {unknown[0]!r}, which is no normalized input or target of real numbers"
         raise ConfigError(what, setting=LOG, remedy=nearest(unknown[0], known))
@@ -105,6 +111,7 @@ def _choose_threshold(values: Doubles) -> float:
     else:
         threshold = np.quantile(sizes, LINEAR_FRACTION, method="lower")
     threshold = max(threshold, sizes.max() / MAX_RATIO, np.finfo(np.float64).tiny * 10)
+    threshold = max(threshold, 10 * find_round_off(values))  # it is rounded down by up to 10
     return float(f"1e{math.floor(math.log10(threshold))}")
 
 
@@ -114,7 +121,7 @@ def _fit_variable(values: Doubles, threshold: float) -> tuple[float, int, float,
     z = LogScale((threshold,), (0,)).apply(values)
     return (
         threshold,
-        find_common_sign(values),
+        _find_sign(values),
         float(z.mean()),
         float(z.std()) if np.ptp(z) else 1.0,
     )
@@ -161,6 +168,16 @@ def fit_logs(
         limits, signs, mean, std = zip(*rows, strict=True)
         logs[channels.field.name] = FittedLog(LogScale(limits, signs), mean, std)
     return logs
+
+
+def list_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> dict[str, str]:
+    """Return the variables that `fit_logs` has chosen, each with a name that is no column's."""
+    variables: dict[str, str] = {}
+    for channels in _list_channels(task, manifest):
+        if fitted := logs.get(channels.field.name):
+            for channel in np.flatnonzero(fitted.scale.is_log):
+                variables.setdefault(channels.names[channel], f"{channels.field.name}[{channel}]")
+    return variables
 
 
 def name_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> str:
