@@ -24,7 +24,7 @@ from mpidl.comm import launcher
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.files import check_folder, refuse_existing, write_file
-from mpidl.log import WarningText, logger, route_notes
+from mpidl.log import WarningText, logger, route_messages, route_notes
 from mpidl.options import OneOf
 from mpidl.task import AUTO, TASKS
 from mpidl.task.spec import CUSTOM_LOSS
@@ -59,7 +59,7 @@ class InitCommand(Command, frozen=True):
         label: A label field; may be given several times (default: all).
         overwrite: Replace an existing file.
         model: A built-in model, such as resnet; a Hugging Face model to fine-tune, as
-            owner/model[@revision] or a folder; or a module with training_step, job.py:NAME
+            owner/model[@revision] or a folder; or your PyTorch module, net.py:NAME
             (default: a suitable built-in model).
         lora: Fine-tune LoRA adapters of this rank, such as 8, instead of all weights.
         truncate: Truncate records that are too long for the Hugging Face model.
@@ -197,25 +197,27 @@ def _warn_of_scales(args: InitCommand) -> list[str]:
 
 
 def _write_custom(args: InitCommand) -> JsonObject:
-    """Write the configuration of a module with `training_step`."""
+    """Write the configuration of a user's module."""
     from mpidl.backend.numpy_ops import NumpyOps
     from mpidl.config import build_config
     from mpidl.config.suggest import suggest_custom
     from mpidl.modeling.custom.build import build_step_model, is_custom, step_layer
 
     data, ranks = _name_data(args), args.ranks or 2
-    config = build_config({"data": data, "model": {"name": args.model}}, "mpidl init")
+    try:
+        config = build_config({"data": data, "model": {"name": args.model}}, "mpidl init")
+    except ConfigError as error:
+        if error.setting == "model.name" or not error.setting.startswith("model."):
+            raise
+        remedy = "give that argument of the constructor a default value"
+        raise error.replace(remedy=remedy) from None
+    name = run_name(Path(args.model.rpartition(":")[2].lower()), args.out)
+    if not is_custom(config):
+        return _write_module(args, config, name)
     if args.task not in (AUTO, "custom") or args.feature or args.label:
         what = f"--model {args.model} cannot be combined with --task, --feature or --label"
         remedy = "omit them: a module with training_step chooses its own fields"
         raise ConfigError(what, option="--model", remedy=remedy)
-    if not is_custom(config):
-        raise ConfigError(
-            f"--model takes a module with training_step, but {args.model} has none",
-            option="--model",
-            remedy="for another model, run 'mpidl init' without --model, and edit [model]",
-        )
-    name = run_name(Path(args.model.rpartition(":")[2].lower()), args.out)
     model = build_step_model(config.model, NumpyOps())
     has_optimizers = step_layer(model).has_optimizers
     blocks = suggest_custom(
@@ -223,6 +225,36 @@ def _write_custom(args: InitCommand) -> JsonObject:
     )
     what = f"the custom step of {args.model}"
     return _write_blocks(args, blocks, ranks, model.parameters.count, what, "docs/guide/model.md")
+
+
+def _write_module(args: InitCommand, config: Config, name: str) -> JsonObject:
+    """Write the configuration of a module without `training_step`, and try to build its run."""
+    from mpidl.config.suggest import suggest_module
+    from mpidl.train.rehearsal import rehearse
+
+    if config.data.custom_splits:
+        raise ConfigError(
+            f"choosing a task for {args.model} requires stored samples to inspect",
+            option="--model",
+            remedy="store the samples with 'mpidl shard', or write the file as in "
+            "docs/reference/datasets.md",
+        )
+    facts = _collect_facts(args)
+    suggestion = suggest_module(facts, name, args.model)
+    parameters, notes = 0, []
+    try:
+        with (
+            route_messages(None),
+            rehearse(_build_quietly(suggestion.blocks), 1, on_gpus=False) as parts,
+        ):
+            parameters = parts.model.parameters.count
+    except ConfigError as error:  # the module may need options, or a loss of its own
+        notes.append(f"edit {args.out} before training, because {error}")
+        logger.warning(notes[0])
+    what = f"{facts.task} with {args.model}"
+    blocks = list(suggestion.blocks)
+    result = _write_blocks(args, blocks, suggestion.ranks, parameters, what, "docs/guide/model.md")
+    return {**result, "task": facts.task, "notes": notes}
 
 
 def _write_pretrained(args: InitCommand) -> JsonObject:
@@ -306,8 +338,9 @@ def _collect_facts(args: InitCommand) -> Facts:
     held_out = collect.choose_held_out(splits, args.validation, args.test)
     for split, folder in held_out.by_split().items():
         collect.check_test(folder, folders, split)
+    joins = not is_code(args.model)
     request = collect.DataWish(
-        args.task, tuple(args.feature), tuple(args.label), args.ranks, has_any_space=True
+        args.task, tuple(args.feature), tuple(args.label), args.ranks, joins, has_any_space=True
     )
     patches = _describe_patches(folders[0]) if len(folders) == 1 else None
     return collect.collect(

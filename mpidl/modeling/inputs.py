@@ -47,8 +47,9 @@ from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
+from mpidl.task.columns import one_hot_columns
 from mpidl.task.constants import find_common_space, find_constants, repeat_over
-from mpidl.task.spec import CUSTOM_LOSS, Tiles, normalization, one_hot_columns
+from mpidl.task.spec import CUSTOM_LOSS, Tiles, normalization
 from mpidl.task.transforms import make_distinct
 from mpidl.task.variables import with_level_names
 from mpidl.usercode.code import is_code

@@ -103,3 +103,22 @@ def describe_columns(spec: InputSpec) -> dict[str, list[dict[str, object]]]:
         ]
         for side, fields in sides.items()
     }
+
+
+def names_category(column: str) -> bool:
+    """Return whether a column has the name of a one-hot column, such as "soil=clay"."""
+    return "=" in column
+
+
+def one_hot_columns(
+    columns: Sequence[str], mean: Sequence[float], std: Sequence[float]
+) -> list[int]:
+    """Return the positions of the columns like "soil=clay" whose statistics show zeros and ones."""
+    if not len(columns) == len(mean) == len(std):
+        return []
+    return [
+        place
+        for place, (column, share) in enumerate(zip(columns, mean, strict=True))
+        if names_category(column)
+        and math.isclose(std[place] ** 2, share * (1 - share), rel_tol=1e-5)
+    ]

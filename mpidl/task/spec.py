@@ -689,20 +689,3 @@ def normalization(field: Field, layout: str, *, channels: bool = True) -> tuple[
     if channels and statistics.channel_means and not gray:
         mean, std = statistics.channel_means, statistics.channel_stds
     return mean, tuple(value or 1.0 for value in std)
-
-
-def names_category(column: str) -> bool:
-    """Return whether a column has the name of a one-hot column, such as "soil=clay"."""
-    return "=" in column
-
-
-def one_hot_columns(columns: Sequence[str], mean: Numbers, std: Numbers) -> list[int]:
-    """Return the positions of the columns like "soil=clay" whose statistics show zeros and ones."""
-    if not len(columns) == len(mean) == len(std):
-        return []
-    return [
-        place
-        for place, (column, share) in enumerate(zip(columns, mean, strict=True))
-        if names_category(column)
-        and math.isclose(std[place] ** 2, share * (1 - share), rel_tol=1e-5)
-    ]

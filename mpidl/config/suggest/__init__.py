@@ -7,7 +7,7 @@ The rules are pure functions of `Facts`; `mpidl init` collects those and writes 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from mpidl.config.suggest.data import suggest_augmentation, suggest_data, suggest_loss, suggest_task
@@ -135,6 +135,29 @@ def suggest(facts: Facts, name: str, model: str = "", *, is_sized: bool = False)
         suggest_augmentation(facts),
     )
     return Suggestion(tuple(block for block in blocks if block), plan.ranks, kind)
+
+
+def suggest_module(facts: Facts, name: str, model: str) -> Suggestion:
+    """Suggest a configuration for a user's module that has no `training_step`."""
+    usual = suggest(facts, name, model)
+    why = "further keys of this section go to its constructor"
+    tensors = Setting("tensors", ["NAME"], "one scale and no shift, for equivariance", False)
+    loss = Setting("name", "loss.py:NAME", "your own loss, in place of the task's", False)
+    # The run itself finds out how the module expects its inputs.
+    data = [
+        replace(each, why="the module's inputs") if each.key == "feature" else each
+        for each in usual.blocks[0].settings
+        if each.key not in ("normalize", "layout")
+    ]
+    replaced = {
+        "model": (Setting("name", model, why),),
+        "data": (*data, tensors),
+        "loss": (loss,),
+    }
+    # Whether an augmentation or a class weight suits the module is for its author to say.
+    kept = {block.name: block.settings for block in usual.blocks if block.name != "augment"}
+    blocks = tuple(Block(*item) for item in (kept | replaced).items())
+    return Suggestion(blocks, usual.ranks, model)
 
 
 __all__ = ["Block", "Facts", "Suggestion", "suggest", "write_toml"]

@@ -11,10 +11,9 @@ import numpy as np
 from mpidl.errors import ConfigError
 from mpidl.inference.predict import Predictor
 from mpidl.task import FieldSpec
-from mpidl.task.columns import describe_columns
+from mpidl.task.columns import describe_columns, names_category
 from mpidl.task.limits import LIMITS
 from mpidl.task.log_scale import FORMULA
-from mpidl.task.spec import names_category
 from mpidl.task.transforms import InputTransforms
 
 Description = dict[str, object]

@@ -21,9 +21,9 @@ from mpidl.nn.layers.skip_path import SkipArrays
 from mpidl.task import Task
 from mpidl.task.blocks import map_rows, split_batch
 from mpidl.task.classification import Classification, Multilabel
+from mpidl.task.columns import names_category
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
-from mpidl.task.spec import names_category
 from mpidl.task.transforms import NO_TRANSFORMS, SkipSpec
 from mpidl.task.variables import find_past
 
