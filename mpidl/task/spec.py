@@ -273,6 +273,11 @@ class TargetSpec(msgspec.Struct, frozen=True):
         """The comma-separated names of the label fields, for messages."""
         return ", ".join(field.name for field in self.fields)
 
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The column names that the label fields record."""
+        return tuple(column for field in self.fields for column in field.columns)
+
 
 class StepData(msgspec.Struct, frozen=True):
     """The fields of a custom step's training set, and the plan with which they were read."""
@@ -684,20 +689,3 @@ def normalization(field: Field, layout: str, *, channels: bool = True) -> tuple[
     if channels and statistics.channel_means and not gray:
         mean, std = statistics.channel_means, statistics.channel_stds
     return mean, tuple(value or 1.0 for value in std)
-
-
-def names_category(column: str) -> bool:
-    """Return whether a column has the name of a one-hot column, such as "soil=clay"."""
-    return "=" in column
-
-
-def one_hot_columns(columns: Sequence[str], mean: Numbers, std: Numbers) -> list[int]:
-    """Return the positions of the columns like "soil=clay" whose statistics show zeros and ones."""
-    if not len(columns) == len(mean) == len(std):
-        return []
-    return [
-        place
-        for place, (column, share) in enumerate(zip(columns, mean, strict=True))
-        if names_category(column)
-        and math.isclose(std[place] ** 2, share * (1 - share), rel_tol=1e-5)
-    ]
