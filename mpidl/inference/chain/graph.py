@@ -228,14 +228,15 @@ class Graph:
         """Sum over the last axis. A sum of products becomes a contraction of their factors."""
         if x.shape[-1] == 1:
             return x[..., 0]
-        if step := self.find_source(x):
+        step = self.find_source(x)
+        operation = step.operation if step else None
+        if step and isinstance(operation, Binary | Scaling):
             places = x - step.results[0, 0]
-            factors: list[Operand] = [operand.ravel()[places] for operand in step.operands[:2]]
-            operation = step.operation
-            if isinstance(operation, Binary) and operation.operator == "*":
-                return self.contract(*factors)
+            factors: list[Operand] = [operand.ravel()[places] for operand in step.operands]
             if isinstance(operation, Scaling) and not operation.shift.any():
                 return self.contract(factors[0], operation.factor.ravel()[places])
+            if isinstance(operation, Binary) and operation.operator == "*":
+                return self.contract(*factors)
         return self.contract(x, np.ones(x.shape[-1]))
 
     def matmul(self, a: Operand, b: Operand) -> Operand:

@@ -1,10 +1,11 @@
-"""Time a solver's calls of a small MLP in turns with ONNX Runtime, on one thread.
+"""Time a solver's calls of small networks in turns with ONNX Runtime, on one thread.
 
     scripts/setup.sh compilers && scripts/setup.sh onnxruntime
-    python scripts/bench/solver/calls.py [ROUNDS]
+    python scripts/bench/solver/calls.py [ROUNDS [MODEL ...]]
 
 Fortran calls the exported C file or ONNX Runtime's C API. Python calls `load_model` or an
-`InferenceSession`. Times are CPU times, and the results of both sides are compared.
+`InferenceSession`. Times are CPU times, and the results of both sides are compared. The networks of
+networks.py are timed only from Fortran.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import networks
 import numpy as np
 
 import mpidl
@@ -65,10 +67,28 @@ def train_model_of_init() -> tuple[str, int]:
     return "run", x.shape[1]
 
 
+def train_module(name: str) -> tuple[str, int]:
+    kind = getattr(networks, name)
+    rng = np.random.default_rng(0)
+    shapes = dict(kind.INPUTS) | {"y": (kind.OUTPUTS,)}
+    arrays = {key: rng.normal(size=(200, *shape)).astype("f4") for key, shape in shapes.items()}
+    np.savez("cells.npz", **arrays)
+    features = " ".join(f"--feature {key}" for key, _ in kind.INPUTS)
+    run(f"mpidl shard cells.npz {features} --label y --out data")
+    Path("run.toml").write_text(
+        f'data.train = "data"\nmodel.name = "{HERE}/networks.py:{name}"\n'
+        'optim.name = "adam"\ntrain = { epochs = 1, global_batch = 50, output = "run" }\n'
+    )
+    run("mpidl train run.toml")
+    return "run", sum(arrays[key][0].size for key, _ in kind.INPUTS)
+
+
+MODULES = "ResNet", "GatedMLP", "DeepONet", "TensorBasis"
 MODELS = {
     "11-64-64-64-9, ReLU": partial(save_mlp, 11, 9, "relu"),
     "8-64-64-64-4, tanh": partial(save_mlp, 8, 4, "tanh"),
     "of `init`, 11 to 9": train_model_of_init,
+    **{name: partial(train_module, name) for name in MODULES},
 }
 
 
@@ -93,7 +113,7 @@ def time_python(call: Callable[[], object]) -> tuple[float, np.ndarray]:
     return seconds / calls, outputs
 
 
-def list_pairs(path: str) -> Iterator[tuple[str, tuple[int, ...], Turn, Turn]]:
+def list_pairs(path: str, in_python: bool) -> Iterator[tuple[str, tuple[int, ...], Turn, Turn]]:
     """Yield the caller, the numbers of cells, mpidl's turn and ONNX Runtime's turn."""
     import onnxruntime
 
@@ -105,6 +125,8 @@ def list_pairs(path: str) -> Iterator[tuple[str, tuple[int, ...], Turn, Turn]]:
     for compiler in COMPILERS:
         run(f"{compiler} -c net.c")
         yield f"Fortran, `{compiler}`", (1, 1000), link_caller("ours", "net.o"), peer
+    if not in_python:
+        return
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     session = onnxruntime.InferenceSession("net.onnx", options, ["CPUExecutionProvider"])
@@ -130,18 +152,18 @@ def compare(ours: Turn, peer: Turn, x: np.ndarray, rounds: int) -> dict[str, obj
     }
 
 
-def main(rounds: int = 7) -> None:
+def main(rounds: str = "7", *names: str) -> None:
     os.environ.update(ORT_DISABLE_TELEMETRY="1", OMP_NUM_THREADS="1")
     rows = []
-    for name, make in MODELS.items():
+    for name in names or MODELS:
         with TemporaryDirectory() as folder, chdir(folder):
-            path, inputs = make()
-            for caller, counts, ours, peer in list_pairs(path):
+            path, inputs = MODELS[name]()
+            for caller, counts, ours, peer in list_pairs(path, name not in MODULES):
                 for count in counts:
                     row = {"model": name, "caller": caller, "cells": f"{count:,}"}
-                    rows.append(row | compare(ours, peer, draw_cells(count, inputs), rounds))
+                    rows.append(row | compare(ours, peer, draw_cells(count, inputs), int(rounds)))
     print(markdown_table(rows))
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    main(*sys.argv[1:])

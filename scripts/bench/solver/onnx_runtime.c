@@ -7,7 +7,9 @@
 
 static const OrtApi *ort;
 static OrtSession *session;
-static OrtValue *input, *output;
+static OrtValue *inputs[8], *output;
+static char *names[8];
+static size_t fields;
 
 static void check(OrtStatus *status) {
     if (!status) return;
@@ -15,19 +17,31 @@ static void check(OrtStatus *status) {
     exit(1);
 }
 
-static float *make_tensor(int64_t rows, int64_t columns, OrtValue **tensor) {
+/* Make the tensor of an input or output for n cells. Return its values, and their number. */
+static float *make_tensor(OrtTypeInfo *type, int n, OrtValue **tensor, size_t *count) {
+    const OrtTensorTypeAndShapeInfo *form;
+    OrtTensorTypeAndShapeInfo *made;
     OrtAllocator *allocator;
+    int64_t shape[8];
+    size_t axes;
     float *values;
+    check(ort->CastTypeInfoToTensorInfo(type, &form));
+    check(ort->GetDimensionsCount(form, &axes));
+    check(ort->GetDimensions(form, shape, axes));
+    shape[0] = n;
     check(ort->GetAllocatorWithDefaultOptions(&allocator));
-    check(ort->CreateTensorAsOrtValue(allocator, (int64_t[]){rows, columns}, 2,
-                                      ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT, tensor));
+    check(ort->CreateTensorAsOrtValue(allocator, shape, axes, ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT,
+                                      tensor));
     check(ort->GetTensorMutableData(*tensor, (void **)&values));
+    check(ort->GetTensorTypeAndShape(*tensor, &made));
+    check(ort->GetTensorShapeElementCount(made, count));
     return values;
 }
 
 static void run(void) {
-    const char *from = "features", *to = "value";
-    check(ort->Run(session, NULL, &from, (const OrtValue **)&input, 1, &to, 1, &output));
+    const char *to = "value";
+    check(ort->Run(session, NULL, (const char **)names, (const OrtValue **)inputs, fields, &to, 1,
+                   &output));
 }
 
 void net_predict(int n, const double *x, double *y) {
@@ -43,9 +57,21 @@ void net_predict(int n, const double *x, double *y) {
     check(ort->CreateSessionOptions(&options));
     check(ort->SetIntraOpNumThreads(options, 1));
     check(ort->CreateSession(env, "net.onnx", options, &session));
-    float *inputs = make_tensor(n, NET_INPUTS, &input);
-    const float *outputs = make_tensor(n, NET_OUTPUTS, &output);
-    for (int i = 0; i < n * NET_INPUTS; i++) inputs[i] = (float)x[i];
+    OrtAllocator *allocator;
+    OrtTypeInfo *type;
+    size_t count;
+    check(ort->GetAllocatorWithDefaultOptions(&allocator));
+    check(ort->SessionGetInputCount(session, &fields));
+    for (size_t f = 0; f < fields; f++) {
+        check(ort->SessionGetInputName(session, f, allocator, &names[f]));
+        check(ort->SessionGetInputTypeInfo(session, f, &type));
+        float *values = make_tensor(type, n, &inputs[f], &count);
+        const size_t size = count / n;
+        for (size_t i = 0; i < count; i++) values[i] = (float)x[i / size * NET_INPUTS + i % size];
+        x += size;
+    }
+    check(ort->SessionGetOutputTypeInfo(session, 0, &type));
+    const float *outputs = make_tensor(type, n, &output, &count);
     run();
     for (int i = 0; i < n * NET_OUTPUTS; i++) y[i] = outputs[i];
 }

@@ -198,27 +198,27 @@ class Net(torch.nn.Module):
     def forward(self, x):
         h = self.first(x).tanh()
         return {result}
+
+def loss(outputs, y):
+    return ((outputs[0] - y) ** 2).mean()
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("units", "result", "classes"),
+    ("units", "result", "classes", "loss"),
     [
-        (2, "self.last(h * h), h", 0),
-        (3, "self.last(h * h).log_softmax(1)", 3),
-        (1, "self.last(h * h).sigmoid()", 2),
-        (1, "self.last(h * h).squeeze()", 2),
+        (2, "self.last(h * h), h", 0, "net.py:loss"),
+        (3, "self.last(h * h).log_softmax(1)", 3, "torch.nn:NLLLoss"),
+        (1, "self.last(h * h).sigmoid()", 2, "torch.nn:BCELoss"),
+        (1, "self.last(h * h).squeeze()", 2, "torch.nn:BCEWithLogitsLoss"),
     ],
 )
-def test_the_prediction_among_other_forms_of_outputs(units, result, classes, rng):
+def test_the_prediction_among_other_forms_of_outputs(units, result, classes, loss, rng):
     x = rng.normal(size=(ROWS, 3))
     y = np.arange(ROWS) % classes if classes else rng.normal(size=(ROWS, 2))
     code = SEVERAL_OUTPUTS.format(units=units, result=result)
-    if not classes:
-        code += "\ndef loss(outputs, y):\n    return ((outputs[0] - y) ** 2).mean()\n"
-    task = {} if classes else {"loss": "net.py:loss"}
-    loaded = train_module(code, {"x": x}, y, "float32", task=task)
+    loaded = train_module(code, {"x": x}, y, "float32", loss={"name": loss})
     command("export run net.c")
     np.testing.assert_allclose(call_from_c(x).predictions[0], loaded(x), atol=1e-5)
 
@@ -228,8 +228,8 @@ def make_branching_layers():
     trunk = [nn.Dense(16, activation="tanh"), nn.Residual(nn.Dense(16)), nn.GroupNorm(2)]
     branches = {"u": [nn.Dense(5, relu=True)], "points": [*trunk, nn.GlobalAvgPool()]}
     nodes = [
-        Node([nn.Dense(6), nn.Softmax(), nn.Reshape((2, 3))]),
-        Node([nn.Dense(12), nn.Reshape((4, 3)), nn.Permute(1, 0)]),
+        Node([nn.Dense(6), nn.Softmax(), nn.Reshape(2, 3)]),
+        Node([nn.Dense(12), nn.Reshape(4, 3), nn.Permute(1, 0)]),
         Node([], (1, 2), "matmul"),
         Node([nn.Constant((4,))]),
         Node([nn.Pick(1)], (3, 4), "multiply"),
