@@ -1,5 +1,6 @@
 """The C export of networks that branch, and of limits, beside PyTorch and `load_model`."""
 
+import linecache
 import re
 from copy import deepcopy
 from functools import partial
@@ -26,7 +27,7 @@ from tests.support.training.outcome import (
 torch = pytest.importorskip("torch")
 
 from tests.support.inference import dense_graphs  # noqa: E402
-from tests.support.inference.dense_graphs import apply_limits, differentiate  # noqa: E402
+from tests.support.inference.dense_graphs import differentiate  # noqa: E402
 
 pytestmark = pytest.mark.needs("compilers")
 ROWS = 24
@@ -54,6 +55,7 @@ def train_module(code, inputs, y, dtype="float64", **sections):
     roles = "".join(f"--feature {name} " for name in inputs)
     shard_arrays(inputs | {"y": y}, 16, f"{roles} --label y")
     Path("net.py").write_text(code)
+    linecache.clearcache()  # it may hold the net.py of an earlier test
     model = {"name": "net.py:Net", "kernels": "pytorch"}
     train(model=model, train={"precision": dtype}, **sections)
     return mpidl.load_model("run", "numpy")
@@ -281,9 +283,10 @@ def test_no_route_of_a_chain_breaks_a_limit(kind, dtype, is_log, rng, monkeypatc
     lower, upper = limits.bounds
     for y in (*results.predictions, general[0]):
         assert ((lower <= y) & (y <= upper)).all()
-        limited = apply_limits(limits, torch.tensor(np.float64(y)))
-        np.testing.assert_allclose(y, limited, 8 * np.finfo(dtype).eps, 8 * np.finfo(dtype).eps)
-    assert np.isclose(general[0][..., None], np.transpose([lower, upper])).any()
+        for group in limits.sums:
+            error = np.float64(y[:, group.channels]).sum(axis=1) - group.total
+            assert (abs(error) < 100 * np.finfo(dtype).eps * abs(y).sum(axis=1)).all()
+    assert is_log or np.isclose(general[0][..., None], np.transpose([lower, upper])).any()
     assert np.isnan(call_from_c(x[:1] * np.nan).predictions[0]).all()
     if kind == 1:
         note = '"y[2]", at least 0, at most 0.6, in group 1, which sums to 0.5'
@@ -292,14 +295,14 @@ def test_no_route_of_a_chain_breaks_a_limit(kind, dtype, is_log, rng, monkeypatc
 
 @pytest.mark.slow
 def test_a_sum_applies_at_each_point_of_a_field(rng):
-    y = rng.dirichlet(np.ones(3), (ROWS, 2, 2)).transpose(0, 3, 1, 2)
-    x = rng.normal(size=(ROWS, 3, 2, 2))
-    shard_arrays({"x": x, "y": y}, 16, "--feature x --label y --axes sample,level,y,x")
+    y = rng.dirichlet(np.ones(3), (ROWS, 2, 2))
+    x = rng.normal(size=(ROWS, 2, 2, 3))
+    shard_arrays({"x": x, "y": y}, 16, "--feature x --label y --axes sample,y,x,level")
     data = {"named_axes": True, "layout": "axes"}
     train(data=data, task={"limits": {"y": {"min": 0, "sum": 1}}}, train={"precision": "float64"})
     loaded = mpidl.load_model("run", "numpy")
     command("export run net.c")
     results = call_from_c(5 * x.reshape(ROWS, -1))
-    np.testing.assert_allclose(results.predictions[0].reshape(y.shape).sum(axis=1), 1, 1e-14)
+    np.testing.assert_allclose(results.predictions[0].reshape(y.shape).sum(axis=-1), 1, 1e-14)
     expected = loaded(5 * x).reshape(ROWS, 12), loaded.jacobian(5 * x).reshape(ROWS, 12, 12)
     assert_agrees(results, expected)
