@@ -76,7 +76,8 @@ def train_module(name: str) -> tuple[str, int]:
     features = " ".join(f"--feature {key}" for key, _ in kind.INPUTS)
     run(f"mpidl shard cells.npz {features} --label y --out data")
     Path("run.toml").write_text(
-        f'data.train = "data"\nmodel.name = "{HERE}/networks.py:{name}"\n'
+        f'data = {{ train = "data", layout = "series" }}\n'
+        f'model.name = "{HERE}/networks.py:{name}"\n'
         'optim.name = "adam"\ntrain = { epochs = 1, global_batch = 50, output = "run" }\n'
     )
     run("mpidl train run.toml")

@@ -134,7 +134,7 @@ torch.einsum("bei,eio->beo", h.view(-1, 2, 10), self.members); h @ self.members[
 h * b.view(-1, 1); h / positive; 2 / positive; 2**a; positive**1.5; h**3; positive.sqrt(); -h.abs()
 positive.log(); positive.log10(); positive.log1p(); positive.rsqrt(); a.exp(); a.expm1(); h.erf()
 h.cos(); (a / 9).tan(); a.sinh(); a.cosh(); h.asinh(); h.atan(); h.clamp(-0.3, 0.4); F.relu6(h)
-h.clamp(max=0.1); F.celu(h, 0.7); F.glu(h); F.logsigmoid(h); F.softplus(h, 2, 1); F.hardswish(h)
+h.clamp(max=0.1); F.celu(h, 0.5); F.glu(h); F.logsigmoid(h); F.softplus(h, 2, 1); F.hardswish(h)
 F.softsign(h); F.tanhshrink(h); F.log_softmax(m, 1); F.normalize(h); h.std(1); h.var(1, False)
 h.cumsum(1); torch.lerp(h, positive, 0.3); torch.addcmul(h, h, positive, value=2); m.mean((1, 2))
 F.layer_norm(m, (3, 3)); F.layer_norm(m, (3,)); h.split([3, 17], 1)[1] * 2; F.dropout(h, 0.5, False)
@@ -233,9 +233,9 @@ def make_branching_layers():
         Node([nn.Dense(6), nn.Softmax(), nn.Reshape(2, 3)]),
         Node([nn.Dense(12), nn.Reshape(4, 3), nn.Permute(1, 0)]),
         Node([], (1, 2), "matmul"),
-        Node([nn.Constant((4,))]),
+        Node([nn.Constant((1, 4))]),
         Node([nn.Pick(1)], (3, 4), "multiply"),
-        Node([nn.RMSNorm()], (5, 4, 0), "concat"),
+        Node([nn.RMSNorm()], (5, 0), "concat"),
     ]
     return [
         nn.PerField({"u": (3,), "points": (8, 2)}, branches),

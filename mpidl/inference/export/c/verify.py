@@ -194,7 +194,9 @@ def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
     return bounds if others else list(map(label.from_model, bounds))
 
 
-def _bound_sums(task: Regression, limits: Projection, outputs: Floats, margin: float) -> list[Floats]:
+def _bound_sums(
+    task: Regression, limits: Projection, outputs: Floats, margin: float
+) -> list[Floats]:
     """Return `_bound` for a task with fixed sums, whose members pass errors on to each other."""
     ends = [task._denormalize(outputs + error) for error in (-margin, margin)]
     if task._target_log:
