@@ -36,7 +36,9 @@ def write_fit_call(
         given["output"] = name_next_run(Path(tree["train"]["output"]))
     if earlier is None and "model" not in given and "activation" in tree["model"]:
         _keep_exact_recipe(given, tree)
-    if earlier is None and tree["data"].get("log", "auto") != "auto":  # a trial may have chosen it
+    if (
+        earlier is None and tree.get("data", {}).get("log", "auto") != "auto"
+    ):  # a trial may have chosen it
         _assign(given, "data.log", tree["data"]["log"])
     for name, value in changes.items():
         _assign(given, name, value)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import cast
 
 import numpy as np
 
-from mpidl.backend import Array
 from mpidl.comm.transport import array_module
 from mpidl.errors import DataError
 from mpidl.task.limits import LIMITS, TargetLimits
@@ -21,7 +21,7 @@ MAX_NAMED = 8
 Counts = Mapping[str, Mapping[str, int]]  # "beyond" and "labels", by the description of a limit
 
 
-def count_beyond(limits: TargetLimits, rows: Array, spreads: Doubles) -> Doubles:
+def count_beyond(limits: TargetLimits, rows: np.ndarray, spreads: Doubles) -> Doubles:
     """Return how many labels are beyond each limit, and how many are known.
 
     Args:
@@ -57,7 +57,7 @@ class LabelsBeyondLimits(Metric):
 
     def add(self, sums: Sums, scored: Scored) -> None:
         for block in scored._blocks():
-            rows = block.targets.reshape(-1, len(self._spreads))
+            rows = cast(np.ndarray, block.targets).reshape(-1, len(self._spreads))
             sums += count_beyond(self._limits, rows, self._spreads).ravel()
 
     def values(self, sums: Sums) -> dict[str, float]:

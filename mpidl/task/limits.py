@@ -15,7 +15,6 @@ import msgspec
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from mpidl.backend import Array
 from mpidl.comm.transport import array_module
 from mpidl.task.log_scale import Doubles
 
@@ -167,11 +166,11 @@ class Projection:
     upper: Doubles
     sums: tuple[FixedSum, ...]
 
-    def apply(self, values: Array) -> Array:
+    def apply(self, values: Doubles) -> Doubles:
         """Return the limited values of a host or device array. NaN stays NaN."""
         xp = array_module(values)
         lower, upper = xp.asarray(self.lower), xp.asarray(self.upper)
-        limited: Array = xp.minimum(xp.maximum(values, lower), upper)
+        limited: Doubles = xp.minimum(xp.maximum(values, lower), upper)
         for group in self.sums:
             members = list(group.channels)
             clipped = limited[..., members]
@@ -180,7 +179,9 @@ class Projection:
             limited[..., members] = xp.minimum(xp.maximum(moved, lower[members]), upper[members])
         return limited
 
-    def _find_shift(self, group: FixedSum, clipped: Array) -> tuple[Array, Array, Array]:
+    def _find_shift(
+        self, group: FixedSum, clipped: Doubles
+    ) -> tuple[Doubles, Doubles, NDArray[np.bool_]]:
         """Return the members' weights, the shift (..., 1), and which members reach no bound."""
         xp = array_module(clipped)
         members = list(group.channels)
@@ -202,7 +203,7 @@ class Projection:
                 break
         return weights, xp.where(rises, size, -size), is_free
 
-    def pull(self, values: Doubles, gradient: NDArray[np.floating]) -> Doubles:
+    def pull(self, values: NDArray[np.floating], gradient: NDArray[np.floating]) -> Doubles:
         """Return the gradient with respect to `values`, given that of `apply(values)`."""
         pulled = np.array(gradient, np.float64)
         limited = np.clip(values, self.lower, self.upper)

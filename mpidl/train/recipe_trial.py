@@ -42,7 +42,7 @@ from mpidl.optim.schedules import LearningRate
 from mpidl.storage import current_operation
 from mpidl.task import AUTO, Task
 from mpidl.task.regression import Regression
-from mpidl.train.scale_trial import fills_decades, find_log_fault
+from mpidl.train.scale_trial import find_log_fault
 from mpidl.train.step.passes import MicroBatchRunner
 
 MIN_ROWS, MAX_ROWS = 50, 5_000
@@ -89,15 +89,21 @@ class _HeldOut:
     predicted: Matrix
     linear_errors: Matrix | None
 
+    def _square(self, errors: Matrix) -> Matrix:
+        """Return 0 for a missing label, and infinity if the training has diverged."""
+        return np.where(np.isnan(self.true), 0.0, np.nan_to_num(errors**2, nan=np.inf))
+
     def find_error(self, outputs: NDArray[np.bool_], errors: Matrix | None = None) -> Matrix:
         """Return each row's squared error in some outputs, over the variance of their labels."""
-        squares = np.nansum(np.square(self.errors if errors is None else errors)[:, outputs], 1)
+        squares = self._square(self.errors if errors is None else errors)[:, outputs].sum(axis=1)
         return np.asarray(squares * len(squares) / np.sum(self.deviations[:, outputs] ** 2))
 
     @property
     def is_learned(self) -> NDArray[np.bool_]:
         """Which outputs are clearly better than the mean of their labels."""
-        squares, spread = (np.nansum(each**2, axis=0) for each in (self.errors, self.deviations))
+        squares, spread = (
+            self._square(each).sum(axis=0) for each in (self.errors, self.deviations)
+        )
         return np.asarray(squares < UNLEARNED**2 * spread)
 
 
@@ -163,13 +169,11 @@ def _choose_scales(
     for name in targets:
         outputs = by_log.names == name
         is_known = outputs & ~np.isnan(by_log.true)
-        if not by_linear.true[is_known].any():
-            continue
-        faults[name] = find_log_fault(
-            *(each[is_known] for each in (by_linear.true, by_log.predicted, by_linear.predicted)),
-            math.sqrt(by_log.find_error(outputs).mean()),
-            is_filled=fills_decades(by_linear.true[is_known]),
-        )
+        true = by_linear.true[is_known]
+        if true.any():
+            predicted = by_log.predicted[is_known], by_linear.predicted[is_known]
+            log_error = math.sqrt(by_log.find_error(outputs).mean())
+            faults[name] = find_log_fault(true, *predicted, log_error)
     faults = {name: fault for name, fault in faults.items() if fault}
     if not faults:
         return TrialChoices(), by_log

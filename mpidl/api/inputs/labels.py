@@ -149,7 +149,7 @@ def list_label_names(data: Any) -> tuple[str, ...]:
     """Return the distinct column names of a DataFrame, or the name of a Series; else ()."""
     names = list(data.columns) if is_frame(data) else [getattr(data, "name", None)]
     are_names = all(isinstance(name, str) and name for name in names)
-    return tuple(names) if are_names and len(set(names)) == len(names) else ()
+    return tuple(map(str, names)) if are_names and len(set(names)) == len(names) else ()
 
 
 def order_labels(data: Any, names: Sequence[str]) -> Any:

@@ -342,7 +342,7 @@ def _denormalize(graph: OperatorGraph, y: Value, task: Regression | Rollout) -> 
             x = convert_inverse_log(graph, x, scale)
         if limits:
             rows = graph.reshape(x, -1, len(limits.lower))
-            rows = convert_limits(graph, rows, limits.make_projection(graph.data_dtype))
+            rows = convert_limits(graph, rows, limits.make_projection(np.dtype(graph.data_dtype)))
             x = graph.reshape(rows, -1, *y.shape)
         return graph.as_dtype(Value(x, y.shape), graph.data_dtype)
     factor = graph.data_constant(np.asarray(std))

@@ -24,11 +24,14 @@ def _locate_columns(source: Source) -> dict[str, tuple[str, int]]:
     }
 
 
-def lacks_target_columns(source: Source, spec: InputSpec) -> bool:
-    """Return whether a table holds the model's scalar inputs, but was read without its targets."""
+def list_unread_targets(source: Source, spec: InputSpec) -> list[str]:
+    """Return the columns of the model's targets, if a table was read without them."""
     columns = {name for field in source.metadata.values() for name in field.get("columns", ())}
+    if columns and source.label is None and spec.plan is None and spec.target.columns:
+        return list(spec.target.columns)  # of the DataFrame that `fit` has got
     has_inputs = any(field.name in columns for field in spec.features if not field.columns)
-    return has_inputs and (source.label is None or len(spec.target.fields) > 1)
+    is_unread = has_inputs and (source.label is None or len(spec.target.fields) > 1)
+    return [field.name for field in spec.target.fields] if is_unread else []
 
 
 def _list_regrouped(source: Source, spec: InputSpec) -> list[FieldSpec]:

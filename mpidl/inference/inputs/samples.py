@@ -45,7 +45,7 @@ from mpidl.data.volumes import (
 )
 from mpidl.errors import DataError, MpidlError, Reason, with_reason
 from mpidl.files import reading
-from mpidl.inference.inputs.columns import lacks_target_columns, regroup_columns
+from mpidl.inference.inputs.columns import list_unread_targets, regroup_columns
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.predict import Predictor
 from mpidl.messages import MessageText, Option
@@ -582,8 +582,8 @@ def open_as_trained(
     if spec.grids and spec.grids.aligned_axes is not None:
         given["aligned_axes"] = spec.grids.aligned_axes
     source = open_as_planned(paths, given, options, has_labels=scored)
-    if scored and not given.get("label") and lacks_target_columns(source, spec):
-        given["label"] = [field.name for field in spec.target.fields]
+    if scored and not given.get("label") and (names := list_unread_targets(source, spec)):
+        given["label"] = names
         source = open_as_planned(paths, given, options, has_labels=scored)
     if not spec.grids:
         source = settle_axis_order(source, spec, paths, given, options, has_labels=scored)

@@ -232,7 +232,7 @@ def _build_limits(request: _Request, task: Regression, names: Sequence[str]) -> 
     sums = tuple(_weigh_sum(task, *item) for item in sorted(request.sums.items()))
     limits = TargetLimits(list_side("min"), list_side("max"), sums, tuple(names))
     lower, upper = limits.bounds
-    for channel in np.flatnonzero(lower > upper):
+    for channel in np.flatnonzero(lower > upper).tolist():
         what = f"the min of {names[channel]!r} exceeds its max, {upper[channel]:g}"
         raise ConfigError(what, setting=LIMITS, remedy="correct one of them")
     for group in sums:
@@ -246,13 +246,13 @@ def _build_limits(request: _Request, task: Regression, names: Sequence[str]) -> 
 def _weigh_sum(task: Regression, channels: tuple[int, ...], total: float) -> FixedSum:
     """Return a sum whose weights assume equal errors in all normalized outputs."""
     scale = task._target_log or LINEAR_SCALE
-    is_log, widths, spreads = (
-        np.resize(each, task.channels)[list(channels)]
-        for each in (scale.is_log, scale.widths, task.scales[1])
-    )
+    members = list(channels)
+    is_log = np.resize(scale.is_log, task.channels)[members]
+    widths = np.resize(scale.widths, task.channels)[members]
+    spreads = task.scales[1][members]
     # On the logarithmic scale, an error dz becomes dz * ln(10) * hypot(prediction, width).
     growth = np.where(is_log, np.square(spreads * LN10), 0.0)
     variance = np.where(is_log, growth * np.square(widths), np.square(spreads))
-    unit = max(variance.max(), (growth * np.square(task._label_spreads[list(channels)])).max())
+    unit = max(variance.max(), (growth * np.square(task._label_spreads[members])).max())
     variance = np.maximum(variance / unit, MIN_VARIANCE)
     return FixedSum(channels, total, tuple(variance.tolist()), tuple((growth / unit).tolist()))

@@ -8,11 +8,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 import mpidl
 from mpidl import nn
 from mpidl.comm.codec import pack
 from mpidl.errors import DataError
+from mpidl.inference.export.ranges import _widen
 from mpidl.modeling.fields import survey
 from mpidl.report.stored import RANGES
 from mpidl.security.sealing import keys
@@ -49,7 +51,7 @@ do i = 1, NET_INPUTS
 end do
 end
 """
-LIMIT = "1483.25"
+LIMIT, ROUNDED = "1483.25", "1490"
 
 
 def read_constants(language="c"):
@@ -92,13 +94,31 @@ def shard_table(rng):
     return np.array([[0.1, *v.min(0)], [float(LIMIT), *v.max(0)]])
 
 
+def assert_rounded_outward(limits, exact):
+    """Each limit is beyond its record by one step of float32, and by little more."""
+    exact = np.array(exact, float)
+    beyond = (limits - exact) * np.reshape([-1, 1], (2, *[1] * (exact.ndim - 1)))
+    step = np.spacing(abs(exact).astype("f4")).astype(float)
+    assert (beyond >= 0.5 * step).all()
+    assert (beyond <= 2 * step + np.minimum(0.01 * np.ptp(exact, axis=0), 0.1 * abs(exact))).all()
+
+
+def test_limits_are_rounded_outward(rng):
+    lows = rng.normal(size=300) * 10.0 ** rng.integers(-40, 37, 300)
+    highs = lows + abs(lows) * 10.0 ** rng.uniform(-9, 1, 300) * (rng.random(300) < 0.9)
+    exact = np.c_[[lows, highs], [[0, -1, 0], [1, 0, 0]]]
+    assert_rounded_outward(np.transpose([_widen(*pair) for pair in exact.T.tolist()]), exact)
+    assert _widen(301.7, 2398.2) == (300, 2400)
+
+
 def test_each_export_has_the_range_of_the_training_set(rng):
     expected = shard_table(rng)
     train(data={"feature": ["t", "v"], "log": ["t"]})
-    assert all(LIMIT in text and "all training rows" in text for text in export_all())
+    assert all(LIMIT not in text and "all training rows" in text for text in export_all())
     known, limits = read_constants()
-    assert known and np.array_equal(limits, expected)
-    fields = {"t": expected[:, :1], "v": expected[:, 1:]}
+    assert known
+    assert_rounded_outward(limits, expected)
+    fields = {"t": limits[:, :1], "v": limits[:, 1:]}
     fields = {name: {"min": [*low], "max": [*high]} for name, (low, high) in fields.items()}
     for entry in map(read_metadata, ("onnx", "safetensors")):
         assert entry["fields"] == fields and not entry["sampled"]
@@ -114,7 +134,8 @@ def test_fortran_has_the_same_constants_for_many_inputs(dtype, rng):
     command(f"export run net.c --input-dtype {dtype}")
     for language in ("c", "fortran"):
         known, limits = read_constants(language)
-        assert known and np.array_equal(limits, np.array([x[:8].min(0), x[:8].max(0)], dtype))
+        assert known
+        assert_rounded_outward(limits, [x[:8].min(0), x[:8].max(0)])
 
 
 def test_each_step_of_a_window_has_the_range_of_its_column(rng):
@@ -125,9 +146,8 @@ def test_each_step_of_a_window_has_the_range_of_its_column(rng):
     command("export run net.c")
     names = re.findall(r"NET_IN_(\w+)_\d =", Path("net.h").read_text())
     assert len(names) == 6
-    assert read_constants()[1].T.tolist() == [
-        {"FLOW": [1.5, 3], "RAIN": [-9, -7]}[n] for n in names
-    ]
+    expected = [{"FLOW": [1.5, 3], "RAIN": [-9, -7]}[name] for name in names]
+    assert_rounded_outward(read_constants()[1], np.transpose(expected))
 
 
 def test_a_grid_beside_a_parameter_has_no_range(rng):
@@ -135,15 +155,25 @@ def test_a_grid_beside_a_parameter_has_no_range(rng):
     shard_arrays({"u": u, "nu": nu[:, 0, 0], "y": u}, 16, "--feature u --feature nu --label y")
     train(data={"feature": ["u", "nu"]})
     command("export run net.c")
-    known, (_, high) = read_constants()
-    assert not known and high.tolist() == [np.finfo(float).max] * 6 + [nu[:16, 0, 0].max()]
+    known, limits = read_constants()
+    assert not known and limits[1, :6].tolist() == [np.finfo(float).max] * 6
+    assert_rounded_outward(limits[:, 6], [nu[:16, 0, 0].min(), nu[:16, 0, 0].max()])
     assert "unknown for grids" in Path("net.h").read_text()
 
 
-def test_a_sample_of_the_rows_is_named(rng, monkeypatch, capsys):
-    monkeypatch.setattr(survey, "MAX_SAMPLES", 20)
+def test_the_range_has_the_rows_that_a_sample_misses(rng, monkeypatch):
+    monkeypatch.setattr(survey, "MAX_SAMPLES", 4)
+    monkeypatch.setattr(survey, "SCAN_VALUES", 10)
+    expected = shard_table(rng)
+    train(data={"feature": ["t", "v"]})
+    command("export run net.c")
+    assert_rounded_outward(read_constants()[1], expected)
+
+
+def test_a_stored_range_from_a_sample_is_named(rng, capsys):
     shard_table(rng)
     train(data={"feature": ["t"]})
+    RANGES.write(Path("run"), replace(RANGES.read(Path("run")), tolerated=0.5))
     assert all("a sample of" in text for text in export_all())
     assert read_metadata("onnx")["sampled"]
     capsys.readouterr()
@@ -170,7 +200,7 @@ def test_a_private_run_reveals_no_limit_even_if_a_file_has_them(rng):
     ranges = Path("run/ranges.bin").read_bytes()
     train(data={"feature": ["t"]}, privacy={"clip": 1.0, "noise": 1.0})
     Path("run/ranges.bin").write_bytes(ranges)
-    assert all(LIMIT not in text and "[privacy]" in text for text in export_all())
+    assert all(ROUNDED not in text and "[privacy]" in text for text in export_all())
 
 
 def test_no_flipped_bit_changes_the_range(rng):
@@ -198,15 +228,15 @@ def test_only_an_encrypted_export_has_the_limits_of_encrypted_data(rng, own_site
     command("seal data/train --for ada")
     with mpidl.storage.Operation():
         train(data={"feature": ["t"]})
-    assert all(LIMIT in text for text in export_all()) and is_sealed("net.h")
-    assert all(LIMIT not in t and "encrypted" in t for t in export_all(options="--plaintext"))
+    assert all(ROUNDED in text for text in export_all()) and is_sealed("net.h")
+    assert all(ROUNDED not in t and "encrypted" in t for t in export_all(options="--plaintext"))
     for path in (*Path("run/checkpoints").glob("*.h5"), Path("run/ranges.bin")):
         content = read_bytes(path)
         path.unlink()
         path.write_bytes(content)
     shutil.rmtree("data")
-    assert all(LIMIT not in text for text in export_all()) and not is_sealed("net.h")
-    assert all(LIMIT in text for text in export_all(options="--seal-for ada"))
+    assert all(ROUNDED not in text for text in export_all()) and not is_sealed("net.h")
+    assert all(ROUNDED in text for text in export_all(options="--seal-for ada"))
 
 
 @pytest.mark.ci

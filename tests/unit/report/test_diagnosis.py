@@ -114,7 +114,10 @@ def test_a_divergence_gets_a_lower_learning_rate():
     assert judge(jumping, jumping) == judge(jumping) == lower
     assert judge(lambda t: 500 if t == 0.02 else 1.0, lambda t: 1.0) == lower
     assert (
-        judge(exploding, flat) == judge(dying, dying) == judge(lambda t: flat(t) + t * t) == lower
+        judge(exploding, exploding)
+        == judge(dying, dying)
+        == judge(lambda t: flat(t) + t * t)
+        == lower
     )
     assert judge(jumping, settings={"optim.lr": 1.0}) == ("diverged", {"optim.lr": 0.01})
     assert judge(jumping, has_schedule=False) == ("diverged", {})
@@ -128,6 +131,7 @@ def test_other_curves_get_no_line():
         return 1.0 if 0.3 < t < 0.36 else precise(t)
 
     assert judge(flat, flat) is None
+    assert judge(lambda t: 500 if 0.015 < t < 0.035 else flat(t) + 0.6, flat) is None
     assert judge(precise, precise) is judge(recovering, precise) is None
     assert judge(falling) is judge(falling, falling, steps=20_000) is None
     assert judge(falling, falling, settings={"train.max_steps": 2000}) is None
@@ -237,3 +241,19 @@ def test_small_losses_and_scores_near_1_keep_their_digits():
     assert scores == ["0.9952", "0.99987", "0.9999999966", "1"]
     assert format_metric("log_r2[t]", 0.999991) == "0.9999910"
     assert format_metric("rmse", 0.999991) == "1"
+
+
+def test_a_divergence_needs_the_support_of_the_validation_curve():
+    def erratic(t):  # only some batches contain a discontinuity
+        return 0.01 if 0.2 < t < 0.3 else 0.5
+
+    assert judge(erratic)[0] == "diverged"
+    assert judge(erratic, lambda t: 0.5) is None
+    assert judge(jumping, jumping)[0] == "diverged"
+
+
+def test_a_rise_among_tiny_losses_is_no_divergence():
+    def precise(t):
+        return 1 if not t else 8e-13 if t < 0.5 else 7e-8
+
+    assert judge(precise, precise) is None

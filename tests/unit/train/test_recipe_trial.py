@@ -39,7 +39,7 @@ def is_exact(settings):
 
 @pytest.fixture
 def no_trial(monkeypatch):
-    monkeypatch.setattr(recipe_trial, "_measure_errors", lambda *_: pytest.fail("a trial has run"))
+    monkeypatch.setattr(recipe_trial, "_train_briefly", lambda *_: pytest.fail("a trial has run"))
 
 
 def test_exact_data_get_a_precise_model_without_a_validation_set():
@@ -55,6 +55,18 @@ def test_exact_data_get_a_precise_model_without_a_validation_set():
 @pytest.mark.parametrize("count", [60, 600])
 def test_noisy_data_keep_the_usual_recipe(count):
     assert initialize(*draw(count, noise=0.5)) == initialize(*draw(count, noise=0.5), "--model mlp")
+
+
+def held_out(error, linear_error=1.0):
+    errors, ones = np.resize(error, (100, 1)), np.ones((100, 1))
+    return recipe_trial._HeldOut(np.array(["y"]), errors, ones, ones, ones, linear_error * ones)
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(("linear_error", "is_chosen"), [(0.01, False), (0.1, True)])
+def test_a_tie_needs_an_error_far_below_the_linear_one(linear_error, is_chosen):
+    exact = {True: held_out(0.0066, linear_error), False: held_out(0.02)}
+    assert bool(recipe_trial._compare_recipes(exact, held_out(0.0068))) == is_chosen
 
 
 @pytest.mark.core
@@ -73,8 +85,8 @@ def test_noisy_data_keep_the_usual_recipe(count):
     ],
 )
 def test_the_decision(monkeypatch, with_path, without_path, usual, expected):
-    errors = iter(np.resize(error, 100) ** 2 for error in (with_path, without_path, usual))
-    monkeypatch.setattr(recipe_trial, "_measure_errors", lambda *_: next(errors))
+    results = map(held_out, (without_path, with_path, usual))
+    monkeypatch.setattr(recipe_trial, "_train_briefly", lambda *_: next(results))
     settings = initialize(*draw(60))
     assert is_exact(settings) == (expected is not None)
     if expected:
