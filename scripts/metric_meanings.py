@@ -13,8 +13,11 @@ MEANINGS = {
     "mae": "mean absolute error, in the units of the targets",
     "relative_l2": "mean over samples (and frames) of |predicted - true| / |true|",
     "r2": "fraction of the target variance that is explained, averaged over channels: "
-    "1 is perfect, 0 is as good as always predicting the mean. It is NaN if a channel is "
-    "constant, such as a fixed boundary value",
+    "1 is perfect, 0 is as good as always predicting the mean. Constant channels, such as "
+    "a fixed boundary value, do not count",
+    "nrmse": "mean over the targets of their RMSE, divided by their standard deviation. Only "
+    "targets that differ in unit, or tenfold in spread, get it. A run then prints it in place of "
+    "`rmse`, `mae` and `relative_l2`",
     "perplexity": "exponential of the mean loss per token",
     "bits_per_byte": "loss in bits per byte of text, which is comparable across tokenizers",
 }

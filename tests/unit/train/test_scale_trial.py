@@ -18,7 +18,7 @@ def draw_table(count=1500):
     a, b = rng.uniform(0, 1, (2, count))
     front = 1 / (1 + np.exp(-60 * (a - 0.4 - 0.1 * b)))  # a radical, with a tail in the cold gas
     radical = 1e-3 * front * 10 ** (-1.6 * b)
-    radical *= 10 ** ((1 - front) * np.sin(300 * a * b))
+    radical *= 10 ** ((front < 1e-3) * np.sin(300 * a * b))
     noisy = 10 ** (5 * a) * np.exp(rng.normal(size=count))
     columns = {"radical": radical, "rate": 10 ** (-9 * a * (1 + b) / 2)}
     return pd.DataFrame({"a": a, "b": b, "noisy": noisy} | columns)
