@@ -44,7 +44,7 @@ def from_torch(
 
     The model computes in float64 if all parameters of the module are float64, and otherwise in
     float32. Frozen weights stay frozen, and unused parameters are omitted. After
-    `mpidl.save_model`, `mpidl export` writes an MLP as C source.
+    `mpidl.save_model`, `mpidl export` writes a dense network as C source.
 
     Args:
         module: A `torch.nn.Module` with one output; it is not changed.

@@ -54,6 +54,9 @@ bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench surrogates 1800 python scripts/bench/kernels/surrogates.py
 bench solver-calls 900 bash -c 'scripts/setup.sh compilers >&2 &&
     scripts/setup.sh onnxruntime >&2 && python scripts/bench/solver/calls.py'
+bench solver-graphs 900 bash -c 'scripts/setup.sh compilers >&2 &&
+    scripts/setup.sh onnxruntime >&2 &&
+    python scripts/bench/solver/calls.py 7 ResNet GatedMLP DeepONet TensorBasis'
 bench sparse 1800 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 900 python scripts/bench/data/shards.py

@@ -20,6 +20,7 @@ Floats: TypeAlias = NDArray[np.floating]
 Ids: TypeAlias = NDArray[np.int64]
 Operand: TypeAlias = np.ndarray  # ids or a constant
 MAX_PARAMETERS = 2_000_000  # of a C file, for which a compiler needs seconds and hundreds of MB
+MAX_VALUES = 1 << 22  # for one sample; more ids would only fill the memory before a refusal
 SHORT_ROW = 16  # fewer values would leave most lanes of a vector idle
 
 
@@ -128,6 +129,8 @@ class Graph:
         self.features = self.outputs = self._append(Features(), (), (1, features))[0]
 
     def _append(self, operation: Operation, operands: Sequence[Ids], shape: Sequence[int]) -> Ids:
+        if self.size + math.prod(shape) > MAX_VALUES:
+            raise NotDenseError(f"it computes over {MAX_VALUES:,} values for each sample")
         results = np.arange(self.size, self.size + math.prod(shape)).reshape(shape)
         self._starts.append(self.size)
         self.size += results.size

@@ -5,7 +5,7 @@
 
 Fortran calls the exported C file or ONNX Runtime's C API. Python calls `load_model` or an
 `InferenceSession`. Times are CPU times, and the results of both sides are compared. The networks of
-networks.py are timed only from Fortran.
+networks.py run if they are named, and only from Fortran.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ def compare(ours: Turn, peer: Turn, x: np.ndarray, rounds: int) -> dict[str, obj
 def main(rounds: str = "7", *names: str) -> None:
     os.environ.update(ORT_DISABLE_TELEMETRY="1", OMP_NUM_THREADS="1")
     rows = []
-    for name in names or MODELS:
+    for name in names or [name for name in MODELS if name not in MODULES]:
         with TemporaryDirectory() as folder, chdir(folder):
             path, inputs = MODELS[name]()
             for caller, counts, ours, peer in list_pairs(path, name not in MODULES):

@@ -77,6 +77,12 @@ def radiation(terminal):
     return ["radiation.toml", *(f"--set={setting}" for setting in settings)]
 
 
+def tensor_basis(terminal):
+    shutil.copytree(ROOT / "examples/tensor-basis", terminal.folder, dirs_exist_ok=True)
+    block = find_block("examples/tensor-basis/README.md", "mpidl train")
+    return [*run_until_training(terminal, block), "--set=train.epochs=2"]
+
+
 def plume(terminal):
     block = find_block("docs/reference/simulations.md", "mpidl index data/plume")
     commands = block.text.partition("mpirun -n 2 mpidl train")[0]
@@ -150,6 +156,7 @@ JOBS = {
     "radiation": radiation,
     "ratings": ratings,
     "surrogate": surrogate,
+    "tensor-basis": tensor_basis,
     **{job.__name__: job for job in (lora, module, custom_step, readme, net, table, photos, text)},
 }
 

@@ -83,6 +83,17 @@ def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
     assert learned[2] < hot[2] < 50
 
 
+@pytest.mark.slow
+@needs_torch
+@pytest.mark.needs("compilers")
+@shows("examples/tensor-basis/README.md", "rotated: error")
+def test_a_tensor_basis_network_keeps_its_symmetry_in_fortran(terminal):
+    commands = find_block("examples/tensor-basis/README.md", "mpidl export")
+    shutil.copytree(ROOT / "examples/tensor-basis", terminal.folder, dirs_exist_ok=True)
+    aligned, rotated = map(float, re.findall(r": error +([\d.]+) %", terminal.run(commands)))
+    assert aligned < 1 and abs(rotated - aligned) <= 0.01
+
+
 CALL_FROM_C = """
 import ctypes, subprocess, numpy as np
 

@@ -236,7 +236,7 @@ def test_no_file_is_overwritten_unasked(name, capsys):
     [
         (lambda: [nn.Residual(nn.Conv1D(3, 1))], (5, 3), "(Conv1D)"),
         (lambda: [nn.Dense(1500)], (1500,), "2,000,000"),
-        (lambda: [nn.Dense(1)], (20_000,), "1,024 KiB"),
+        (lambda: [nn.Dense(1)], (25_000,), "1,024 KiB"),
     ],
 )
 def test_other_models_are_sent_to_onnx(layers, shape, cause, capsys):

@@ -49,7 +49,9 @@ def record_module(
     """
     with sandbox(module) as copy:
         kind = getattr(torch, dtype.name)
-        copy.eval().to(kind)  # a run may keep frozen weights in bfloat16
+        copy.eval()
+        if any(parameter.dtype != kind for parameter in copy.parameters()):
+            copy.to(kind)  # a run may keep frozen weights in bfloat16
         run = partial(_run, copy, arguments, shape)
         x = torch.rand(watch.BATCH, math.prod(shape), dtype=kind)
         recorder = _Recorder(Graph(x.shape[1]), kind)
@@ -130,9 +132,9 @@ class _Recorder(private.TorchDispatchMode):  # type: ignore[misc]
         return ids is not None and bool((ids != CONSTANT).any())
 
     def write(self, tensor: Tensor, ids: Ids | int) -> None:
-        if _find_storage(tensor) not in self._shadows:
+        if (storage := _find_storage(tensor)) and storage not in self._shadows:
             count = tensor.untyped_storage().nbytes() // tensor.element_size()
-            self._shadows[_find_storage(tensor)] = np.full(count, CONSTANT), tensor
+            self._shadows[storage] = np.full(count, CONSTANT), tensor
         if (shadow := self._view_shadow(tensor)) is not None:
             shadow[...] = ids
 
