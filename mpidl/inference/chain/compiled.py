@@ -209,7 +209,7 @@ def _list_settings(units: UnitConverter, chain: DenseChain) -> dict[str, float |
 def _encode_steps(graph: Graph, dtype: np.dtype[np.generic]) -> tuple[tuple[object, ...], ...]:
     """Return the members of each struct `step`: kind, weight, bias, code, low, high and leak."""
     operations = [step.operation for step in graph.steps[1:]]
-    if not (graph.is_chain and any(isinstance(each, Matmul) for each in operations)):
+    if not (graph.is_chain() and any(isinstance(each, Matmul) for each in operations)):
         raise NotDenseError("it is no chain of dense layers")
     steps: list[tuple[object, ...]] = []
     for operation in operations:

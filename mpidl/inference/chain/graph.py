@@ -156,9 +156,8 @@ class Graph:
                 is_needed[self.locate(operand)] = True
         return [step for step, flag in zip(self.steps, is_needed, strict=True) if flag]
 
-    @property
     def is_chain(self) -> bool:
-        """Whether each step reads only the one row of results of the step before it."""
+        """Return whether each step reads only the one row of results of the step before it."""
         read = [*(step.operands for step in self.steps[1:]), (self.outputs[None],)]
         return all(
             len(operands) == len(step.results) == 1 and np.array_equal(operands[0], step.results)

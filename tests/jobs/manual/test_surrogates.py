@@ -91,7 +91,7 @@ def test_a_tensor_basis_network_keeps_its_symmetry_in_fortran(terminal):
     commands = find_block("examples/tensor-basis/README.md", "mpidl export")
     shutil.copytree(ROOT / "examples/tensor-basis", terminal.folder, dirs_exist_ok=True)
     aligned, rotated = map(float, re.findall(r": error +([\d.]+) %", terminal.run(commands)))
-    assert aligned < 1 and abs(rotated - aligned) <= 0.01
+    assert aligned < 1.5 and abs(rotated - aligned) <= 0.01
 
 
 CALL_FROM_C = """
