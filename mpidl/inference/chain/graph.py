@@ -60,9 +60,9 @@ class Elementary(NamedTuple):
 
 
 class Binary(NamedTuple):
-    """The elementwise sum or product of two operands."""
+    """The elementwise sum or product of a and b. "gate" gives b where a > 0, and 0 elsewhere."""
 
-    operator: Literal["+", "*"]
+    operator: Literal["+", "*", "gate"]
 
 
 class Contraction(NamedTuple):

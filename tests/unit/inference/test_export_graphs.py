@@ -138,6 +138,8 @@ h.clamp(max=0.1); F.celu(h, 0.5); F.glu(h); F.logsigmoid(h); F.softplus(h, 2, 1)
 F.softsign(h); F.tanhshrink(h); F.log_softmax(m, 1); F.normalize(h); h.std(1); h.var(1, False)
 h.cumsum(1); torch.lerp(h, positive, 0.3); torch.addcmul(h, h, positive, value=2); m.mean((1, 2))
 F.layer_norm(m, (3, 3)); F.layer_norm(m, (3,)); h.split([3, 17], 1)[1] * 2; F.dropout(h, 0.5, False)
+torch.where(h > 0, h, 0.1 * h); torch.max(h, 0.2 * h); torch.minimum(h.new_ones(1), h); h * (h >= 0)
+h.masked_fill((h < 0.5) & ~(h <= -0.5), 2); torch.where(h > 0.1, h.abs().sqrt(), 0)
 torch.stack(a.unbind(1)[::-1], 1); h * torch.rsqrt(h.pow(2).mean(-1, keepdim=True) + 1e-6)
 0.5 * h * (1 + torch.tanh(math.sqrt(2 / math.pi) * (h + 0.044715 * h**3))); torch.ones_like(a)
 """
@@ -173,7 +175,7 @@ def test_each_operation(dtype, rng):
     ("part", "cause"),
     [
         pytest.param("h.sort(1).values.tanh()", r"operation sort \(net.py:\d+\)", id="h.sort"),
-        ("torch.where(h > 0, h, 0.1 * h)", "operation gt"),
+        ("h.amax(1)", "operation amax"),
         ("h.norm(1, dim=1)", "linalg_vector_norm with the order 1"),
         ("h.float()", "convert values to torch.float32"),
         ("h + torch.randn_like(h)", "operation randn_like"),

@@ -1,1 +1,1 @@
-"""Exports a chain of dense layers as a C file, its header and a Fortran module."""
+"""Exports a dense network as a C file, its header and a Fortran module."""

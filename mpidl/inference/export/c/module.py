@@ -195,7 +195,9 @@ class _Recorder(private.TorchDispatchMode):  # type: ignore[misc]
                 return CONSTANT
             if name in ("fill", "zero") and not any(map(self._varies, _list_tensors(args[1:]))):
                 return CONSTANT
-            if name in COPIES or name == "fill":
+            masks = [tensor for tensor in _list_tensors(args) if tensor.dtype == torch.bool]
+            is_choice = name in OPERATIONS and any(map(self._varies, masks))
+            if (name in COPIES or name == "fill") and not is_choice:
                 return self._copy_ids(func, args, options)
             operands = _replace_tensors(self.read, args)
             if name == "to_copy":
@@ -221,7 +223,7 @@ class _Recorder(private.TorchDispatchMode):  # type: ignore[misc]
         def to_ids(offset: int, tensor: Tensor) -> Tensor:
             if not tensor.is_floating_point():  # indices or a mask
                 if not is_constant(self.read(tensor)):
-                    raise UnsupportedFormError("on integers")
+                    raise UnsupportedFormError("with indices or masks that depend on the inputs")
                 return tensor.clone()
             ids = self._view_shadow(tensor)
             ids = np.full(tensor.shape, CONSTANT) if ids is None else ids

@@ -177,6 +177,10 @@ class NetworkCode:
 
     def _write_binary(self, slot: Slot, binary: Binary) -> list[str]:
         a, b = slot.operands
+        if binary.operator == "gate":
+            self._map(slot, f"CHOOSE(VALUE({self._at(a)}) > all(0), VALUE({self._at(b)}), all(0))")
+            slopes = f"CHOOSE(SAVED({self._keep_rows(a)}) > all(0), all(1), all(0))"
+            return [self._pull(slot, b, slopes)]
         self._map(slot, f"VALUE({self._at(a)}) {binary.operator} VALUE({self._at(b)})")
         if binary.operator == "+":
             return [self._pull(slot, a), self._pull(slot, b)]

@@ -15,6 +15,7 @@ import numpy as np
 
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.inference.chain.graph import (
+    Binary,
     Elementary,
     Graph,
     Matmul,
@@ -112,6 +113,26 @@ def _glu(graph: Graph, x: Operand, axis: int = -1) -> Operand:
 
 def _gelu(graph: Graph, x: Operand, approximate: str = "none") -> Operand:
     return graph.map(Nonlinearity("gelu" if approximate == "none" else "gelu_tanh"), x)
+
+
+# --- conditions, which are 0 or 1 ---
+def _is_greater(graph: Graph, a: Number, b: Number) -> Operand:
+    return graph.map(Binary("gate"), _add(graph, a, b, -1), np.ones(()))
+
+
+def _negate(graph: Graph, condition: Operand) -> Operand:
+    return graph.scale(condition, -1, 1)
+
+
+def _where(graph: Graph, condition: Operand, a: Number, b: Number) -> Operand:
+    chosen = graph.map(Binary("gate"), condition, _to_operand(a))
+    return graph.add(chosen, graph.map(Binary("gate"), _negate(graph, condition), _to_operand(b)))
+
+
+def _choose_extreme(is_maximum: bool, graph: Graph, a: Operand, b: Operand) -> Operand:
+    if is_constant(a):  # a comparison with NaN is false, so NaN must be the default
+        a, b = b, a
+    return _where(graph, _is_greater(graph, *((b, a) if is_maximum else (a, b))), b, a)
 
 
 # --- products and reductions ---
@@ -252,6 +273,8 @@ OPERATIONS: dict[str, Callable[..., Operand]] = {
     **dict.fromkeys(("dot", "mv"), Graph.contract),
     "add": _add,
     "addcmul": lambda graph, x, a, b, value=1: _add(graph, x, graph.multiply(a, b), value),
+    "bitwise_and": _multiply,
+    "bitwise_not": _negate,
     "celu": lambda graph, x, alpha=1: _elu(graph, x, alpha, 1, 1 / alpha),
     "clamp": _clamp,
     "clamp_max": lambda graph, x, high: _clamp(graph, x, high=high),
@@ -259,18 +282,25 @@ OPERATIONS: dict[str, Callable[..., Operand]] = {
     "cumsum": _cumulative_sum,
     "div": _divide,
     "elu": _elu,
+    "ge": lambda graph, a, b: _negate(graph, _is_greater(graph, b, a)),
     "gelu": _gelu,
     "glu": _glu,
+    "gt": _is_greater,
     "hardsigmoid": partial(_apply, Nonlinearity("hard_sigmoid")),
     "hardswish": partial(_apply, Nonlinearity("hard_swish")),
     "hardtanh": lambda graph, x, low=-1, high=1: _clamp(graph, x, low, high),
+    "le": lambda graph, a, b: _negate(graph, _is_greater(graph, a, b)),
     "leaky_relu": lambda graph, x, leak=0.01: graph.map(Nonlinearity(leak=leak), x),
     "lerp": lambda graph, a, b, t: _add(graph, a, _multiply(graph, _add(graph, b, a, -1), t)),
     "linalg_cross": _cross,
     "linalg_vector_norm": _norm,
     "log_sigmoid_forward": lambda graph, x: _softplus(graph, x, -1, 40),
     "log_softmax": partial(_softmax, True),
+    "lt": lambda graph, a, b: _is_greater(graph, b, a),
+    "masked_fill": lambda graph, x, mask, value: _where(graph, mask, value, x),
+    "maximum": partial(_choose_extreme, True),
     "mean": _mean,
+    "minimum": partial(_choose_extreme, False),
     "mish": _mish,
     "mul": _multiply,
     "native_batch_norm": _batch_norm,
@@ -288,4 +318,5 @@ OPERATIONS: dict[str, Callable[..., Operand]] = {
     "trace": lambda graph, x: graph.sum(np.diagonal(x)),
     "trilinear": _bilinear,
     "var": _variance,
+    "where": _where,
 }
