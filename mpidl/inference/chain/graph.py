@@ -169,7 +169,7 @@ class Graph:
         step = self.find_source(ids)
         if not step or type(step.operation) is not type(operation) or step.operation != operation:
             return None
-        return step.operands[0].ravel()[ids - step.results[0, 0]]
+        return np.asarray(step.operands[0].ravel()[ids - step.results[0, 0]])
 
     # --- building ---
     def to_ids(self, x: Operand) -> Ids:

@@ -108,7 +108,7 @@ def _group_norm(graph: Graph, layer: nn.GroupNorm, x: Operand) -> Operand:
 def _along_axis(graph: Graph, layer: nn.AlongAxis, x: Operand) -> Operand:
     matrix = np.asarray(layer.matrix, np.float64)
     if np.isin(matrix, (0, 1)).all() and (matrix.sum(axis=1) == 1).all():
-        return x.take(matrix.argmax(axis=1), layer.axis)
+        return np.asarray(x.take(matrix.argmax(axis=1), layer.axis))
     y = graph.map_rows(Matmul(matrix.T), x.swapaxes(layer.axis, -1))
     return y.swapaxes(layer.axis, -1)
 

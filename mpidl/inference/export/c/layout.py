@@ -100,7 +100,7 @@ class Layout:
     def resolve(self, addresses: Ids) -> Ids:
         """Return the addresses in the row, given the virtual ones."""
         shifts = np.array([slot.start - slot.virtual for slot in self.slots])
-        return addresses + shifts[self._locate(addresses)]
+        return np.asarray(addresses + shifts[self._locate(addresses)])
 
     def _append(
         self, operation: Operation | Gather, operands: list[Ids], shape: tuple[int, ...]

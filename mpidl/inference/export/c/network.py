@@ -139,7 +139,7 @@ class NetworkCode:
         key = (values.itemsize, *values.shape), kind.encode() + values.tobytes()
         if key not in self._names:
             self._names[key] = name = f"{kind}{len(self._names) + 1}"
-            self._numbers += np.count_nonzero(values)
+            self._numbers += int(np.count_nonzero(values))
             if self._numbers > MAX_PARAMETERS:
                 raise NotDenseError(f"its steps need over {MAX_PARAMETERS:,} constants")
             if values.dtype.kind == "i":
