@@ -1,7 +1,7 @@
-"""The file in which `ShardWriter(coordinates_once=True)` stores the grids of a dataset.
+"""The file in which a `ShardWriter` stores the grids of a dataset with large coordinates.
 
-It is written once. The shards, the manifest and the writer's state repeat only the small
-coordinates; the last two also have the file's SHA-256, and get the whole grids when they are read.
+It is written once. The manifest and the writer's state repeat only the small coordinates and the
+file's SHA-256, and get the whole grids when they are read.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ if TYPE_CHECKING:
 GRIDS = "mpidl-grids.bin"  # a simulation may keep its own grids.bin beside the shards
 MAX_GRIDS_BYTES = 1 << 30
 MAX_REPEATED_VALUES = 1 << 14  # of a small coordinate
+COSTLY_BYTES = 1 << 20  # of large coordinates, from which they always get the file
 _REMEDY = "restore this file, which has the coordinates; or pass the shard files to 'mpidl index'"
 
 
-def count_large_values(grids: StoredGrids | None) -> int:
-    """Return the number of values in the large coordinates."""
-    lengths = (coordinate.values.length for coordinate in (grids or NO_GRIDS).coordinates)
-    return sum(length for length in lengths if length > MAX_REPEATED_VALUES)
+def count_large_bytes(grids: StoredGrids | None) -> int:
+    """Return the uncompressed size of the large coordinates."""
+    arrays = (coordinate.values for coordinate in (grids or NO_GRIDS).coordinates)
+    return sum(array.nbytes for array in arrays if array.length > MAX_REPEATED_VALUES)
 
 
 def without_large_coordinates(grids: StoredGrids) -> StoredGrids:

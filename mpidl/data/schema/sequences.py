@@ -35,9 +35,14 @@ class PackedArray(
     data: bytes
 
     def __post_init__(self) -> None:
-        if (size := self.length * int(self.dtype[2:])) > MAX_ARRAY_BYTES:
+        if (size := self.nbytes) > MAX_ARRAY_BYTES:
             what = f"a column must have at most {MAX_ARRAY_BYTES:,} bytes, but has {size:,}"
             raise DataError(what, remedy="shard or index the data again, in smaller datasets")
+
+    @property
+    def nbytes(self) -> int:
+        """The size after decompression."""
+        return self.length * int(self.dtype[2:])
 
     @staticmethod
     def of(values: NDArray[Any]) -> PackedArray:
@@ -52,7 +57,7 @@ class PackedArray(
     @cached_property
     def values(self) -> NDArray[Any]:
         """Return the read-only array, or raise a `DataError` if it is damaged."""
-        size = self.length * np.dtype(self.dtype).itemsize
+        size = self.nbytes
         try:
             raw = zlib.decompressobj().decompress(self.data, size + 1)
         except zlib.error:

@@ -8,6 +8,5 @@ An HDF5 dataset is contiguous only if its length is known, so a sample passes th
 3. Published: the journals have become immutable shards, which the manifest lists (`store` on all
    ranks, `ledger` on rank 0).
 
-With `direct=True`, large commits skip the journal (`choice`, `direct`). docs/design/data.md has the
-commit protocol.
+Large commits skip the journal (`choice`, `direct`). docs/design/data.md has the commit protocol.
 """

@@ -5,20 +5,29 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from mpidl.data.prepare.growing.records import SampleSchema
 from mpidl.data.prepare.writer import WriteOptions
 from mpidl.storage import current_operation
 
 DIRECT_BYTES = 4 << 20  # fewer bytes of a rank between two commits do not deserve a file
+SMALL_COMMIT_BYTES = 32 << 20  # of a rank; a series of smaller commits shares its files
 
 
 @dataclass
 class WritePathChoice:
-    """The facts on which the choice depends. Only `is_encrypted` changes, and only to True."""
+    """The facts on which the choice depends. They are equal on all ranks in collective calls.
+
+    Attributes:
+        direct: The argument of `ShardWriter`.
+        journal_bytes: So many uncommitted bytes go into the journal, because the latest commit was
+            small. A commit that is written directly adds a file.
+    """
 
     options: WriteOptions
-    is_requested: bool = False
+    direct: bool | None = None
     is_signed: bool = False
     is_encrypted: bool = False
+    journal_bytes: int = 0
 
     @property
     def obstacle(self) -> str:
@@ -31,26 +40,24 @@ class WritePathChoice:
             return "encryption"  # one process writes a sealed file
         if self.is_signed:
             return "signed commits"  # the signature lists the SHA-256 of each whole file
+        if self.options.file_sha256:
+            return "file_sha256=True"  # the header, which is hashed first, is written last
         return ""
 
-    @property
-    def allows_direct(self) -> bool:
-        """Whether any samples can bypass the journal."""
-        return self.is_requested and not self.obstacle
+    def allows_direct(self, size: int) -> bool:
+        """Return whether new samples can bypass the journal, if `size` bytes are uncommitted."""
+        return self.direct is not False and not self.obstacle and size >= self.journal_bytes
 
-    def is_direct(self, size: int) -> bool:
-        """Return whether `size` bytes of uncommitted samples bypass the journal."""
-        return self.allows_direct and size >= DIRECT_BYTES
+    def note_commit(self, samples: int, schema: SampleSchema) -> None:
+        """Expect the next commit to be like this one, in which no rank has more than `samples`."""
+        limit = max(SMALL_COMMIT_BYTES, schema.repeated_bytes)
+        is_small = self.direct is None and samples * schema.sample_bytes < limit
+        self.journal_bytes = limit if is_small else 0
 
-    def advise(self, folder: Path, sample_bytes: int) -> None:
-        """Note once that the option has no effect, or that it would help."""
-        if self.is_requested and self.obstacle:
+    def advise(self, folder: Path) -> None:
+        """Note once if `direct=True` has no effect."""
+        if self.direct and self.obstacle:
             current_operation().note(
                 f"direct=True has no effect with {self.obstacle}: the samples of {folder} pass "
                 "through a journal"
-            )
-        elif not (self.is_requested or self.obstacle) and sample_bytes >= DIRECT_BYTES:
-            current_operation().note(
-                "ShardWriter(direct=True) writes such large samples several times as fast, and "
-                "from all ranks"
             )

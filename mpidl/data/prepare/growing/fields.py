@@ -16,7 +16,7 @@ from mpidl.data.prepare.fields import has_statistics, infer_fields
 from mpidl.data.prepare.growing.records import SampleSchema
 from mpidl.data.schema.field import LONGEST, Arrays, Field, FieldMetadata, plain_name, to_storable
 from mpidl.data.schema.grid import MAX_COORDINATE, NO_GRID, NO_GRIDS, FieldGrid
-from mpidl.data.schema.grids_file import MAX_REPEATED_VALUES, count_large_values
+from mpidl.data.schema.grids_file import MAX_REPEATED_VALUES
 from mpidl.data.schema.missing import are_all_finite, fill_masked
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan, Role
 from mpidl.data.schema.sequences import to_utf8
@@ -30,7 +30,6 @@ from mpidl.log import logger
 from mpidl.storage import current_operation
 
 FieldTypes = dict[str, tuple[str, tuple[int, ...]]]  # the dtype and sample shape of each field
-COSTLY_VALUES = 1 << 17  # of large coordinates, which is 1 MiB in float64
 COMPLEX_AXIS = "real_imag"
 # Unlike levels, these are channels also beside a single spatial axis.
 CHANNEL_NAMES = ("channel", "component", "feature", "variable")
@@ -178,19 +177,11 @@ class FieldDeclaration:
         return schema.with_grids_file() if self.coordinates_once else schema
 
     def advise(self, schema: SampleSchema) -> None:
-        """Note once that `coordinates_once` has no effect, or that it would help."""
-        if schema.has_grids_file:
-            return
-        if self.coordinates_once:
+        """Note once if `coordinates_once` has no effect."""
+        if self.coordinates_once and not schema.has_grids_file:
             current_operation().note(
                 "coordinates_once=True has no effect: no coordinate has more than "
                 f"{MAX_REPEATED_VALUES:,} values"
-            )
-        elif (count := count_large_values(schema.grids)) >= COSTLY_VALUES:
-            current_operation().note(
-                f"each shard and each published commit repeats {count:,} values of coordinates; "
-                "ShardWriter(coordinates_once=True) stores them once, but xarray then does not "
-                "show them in the shards"
             )
 
     def _find_role(self, name: str) -> Role:

@@ -14,7 +14,7 @@ from mpidl.comm import codec
 from mpidl.data.prepare.fields import Tally
 from mpidl.data.schema.field import Count, Field
 from mpidl.data.schema.grid import StoredGrids
-from mpidl.data.schema.grids_file import count_large_values, without_large_coordinates
+from mpidl.data.schema.grids_file import count_large_bytes, without_large_coordinates
 from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, Shard
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.writer_record import SignedWriterRecord
@@ -35,7 +35,11 @@ RankValues = tuple[bytes, ...]
 
 
 class SampleSchema(msgspec.Struct, frozen=True):
-    """What all samples of a dataset have in common. Its fields need no statistics."""
+    """What all samples of a dataset have in common. Its fields need no statistics.
+
+    Attributes:
+        has_grids_file: Whether only that file has the large coordinates, and the shards omit them.
+    """
 
     fields: dict[str, Field]
     missing: bool
@@ -44,15 +48,20 @@ class SampleSchema(msgspec.Struct, frozen=True):
     has_grids_file: bool | UnsetType = UNSET
 
     def with_grids_file(self) -> SampleSchema:
-        """Return a schema whose large coordinates, if it has any, are stored once."""
-        return replace(self, has_grids_file=True) if count_large_values(self.grids) else self
+        """Return a schema whose shards omit its large coordinates, if it has any."""
+        return replace(self, has_grids_file=True) if count_large_bytes(self.grids) else self
 
     @property
     def repeated_grids(self) -> StoredGrids | None:
-        """The grids as each shard and each record stores them."""
+        """The grids as each shard stores them."""
         if self.grids and self.has_grids_file:
             return without_large_coordinates(self.grids)
         return self.grids
+
+    @property
+    def repeated_bytes(self) -> int:
+        """The size of the large coordinates in each shard."""
+        return 0 if self.has_grids_file else count_large_bytes(self.grids)
 
     @property
     def sample_bytes(self) -> int:
@@ -141,7 +150,8 @@ def save_writer_record(
 ) -> None:
     """Replace a record durably. It contains its signature, so that one rename replaces both."""
     if isinstance(record, WriterState) and record.schema and record.grids_sha256:
-        record = replace(record, schema=replace(record.schema, grids=record.schema.repeated_grids))
+        grids = record.schema.with_grids_file().repeated_grids
+        record = replace(record, schema=replace(record.schema, grids=grids))
     content = codec.pack(record)
     check_file_size(path, len(content), MAX_MANIFEST_BYTES * 99 // 100)  # room for sealing
     stored = SignedWriterRecord(content, hashlib.sha256(content).digest(), sign_record(content))

@@ -50,7 +50,7 @@ class CommonShards:
             layout = spool.lay_out(schema)
             self._shard = shard = OpenShard(path, layout, spans_hosts=context.nodes > 1)
             if context.is_root:
-                spool.flush()
+                spool.finish_shard(schema)
                 shard.pages.file.truncate(0)  # creates it
         self._position = spool.uncommitted
         return shard

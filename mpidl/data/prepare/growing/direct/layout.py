@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import io
 import struct
+from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -67,9 +68,14 @@ class DirectLayout:
         self.group_rows = 1
         if len(self.grouped) > 1:
             self.group_rows = max(1, min(capacity, GROUP_BYTES // schema.sample_bytes))
-        # The size of the header depends only on whether it describes chunks.
-        longest = max(len(self._create_header(rows)[0]) for rows in {1, capacity})
-        self._start = longest + -longest % PAGE
+
+    @cached_property
+    def _start(self) -> int:
+        """The room for the header, whose size depends only on whether it describes chunks."""
+        has_chunks = any(self._choose_chunks(name, self.capacity) for name in self.grouped)
+        counts = (1, self.capacity) if has_chunks else (1,)
+        longest = max(len(self._create_header(rows)[0]) for rows in counts)
+        return longest + -longest % PAGE
 
     def locate_group(self, number: int) -> int:
         """Return the offset of a group."""
