@@ -31,32 +31,29 @@ def open_plaintext(path: Path) -> Any:
     return open_encrypted(path) if is_sealed(path) else open(path, "rb", buffering=0)
 
 
-def content_sha256(
-    path: Path, after_block: Callable[[], None] = lambda: None, block_bytes: int = BLOCK_BYTES
-) -> str:
+def content_sha256(path: Path, after_block: Callable[[], None] = lambda: None) -> str:
     """Return the hexadecimal SHA-256 of a file's plaintext, whether or not it is encrypted.
 
     Args:
         path: The file.
         after_block: Called after each block of the file has been read.
-        block_bytes: The size of a block of an unencrypted file.
     """
     digest = hashlib.sha256()
-    with closing(read_plaintext_blocks(path, block_bytes)) as blocks:
+    with closing(read_plaintext_blocks(path)) as blocks:
         for block in blocks:
             digest.update(block)
             after_block()
     return digest.hexdigest()
 
 
-def read_plaintext_blocks(path: Path, block_bytes: int = BLOCK_BYTES) -> Generator[Any]:
+def read_plaintext_blocks(path: Path) -> Generator[Any]:
     """Yield a file's plaintext in blocks, each valid until the next block is read."""
     if is_sealed(path):
         with open_encrypted(path) as file:
             yield from file.pieces()
         return
     with open(path, "rb", buffering=0) as plain:
-        buffer = memoryview(bytearray(min(block_bytes, os.fstat(plain.fileno()).st_size + 4096)))
+        buffer = memoryview(bytearray(min(BLOCK_BYTES, os.fstat(plain.fileno()).st_size + 4096)))
         while count := plain.readinto(buffer):
             yield buffer[:count]
 

@@ -19,6 +19,7 @@ from mpidl.errors import DataError
 
 MAX_RUNS = 64  # more are compressed
 MAX_ARRAY_BYTES = 1 << 33  # after decompression
+PROBE_BYTES = 1 << 16  # twice the window of zlib
 LIMIT = 1 << 60  # differences of smaller integers fit into int64
 _Length = Annotated[int, Meta(ge=1, le=1 << 40)]
 _Integer = Annotated[int, Meta(ge=-2 * LIMIT, le=2 * LIMIT)]
@@ -45,14 +46,18 @@ class PackedArray(
         return self.length * int(self.dtype[2:])
 
     @staticmethod
-    def of(values: NDArray[Any]) -> PackedArray:
-        return PackedArray(values.dtype.str, len(values), zlib.compress(values.tobytes(), 3))
+    def of(values: NDArray[Any], level: int = 3) -> PackedArray:
+        return PackedArray(values.dtype.str, len(values), zlib.compress(values.tobytes(), level))
 
     @staticmethod
     def shared(values: NDArray[Any]) -> PackedArray:
         """Like `of`, but compress and hold equal arrays once, such as the grids of many files."""
-        key = values.dtype.str, hashlib.sha256(values.tobytes()).digest()
-        return _SHARED.get(key) or _SHARED.setdefault(key, PackedArray.of(values))
+        raw = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
+        key = values.dtype.str, hashlib.sha256(raw.data).digest()
+        if known := _SHARED.get(key):
+            return known
+        packed = PackedArray.of(values, level=0) if _is_noisy(raw) else PackedArray.of(values)
+        return _SHARED.setdefault(key, packed)
 
     @cached_property
     def values(self) -> NDArray[Any]:
@@ -178,6 +183,14 @@ def to_utf8(strings: Iterable[str | bytes]) -> NDArray[np.bytes_]:
     """Return strings as an array of bytes, preserving the undecodable bytes of file names."""
     encoded = [s if isinstance(s, bytes) else s.encode(errors="surrogateescape") for s in strings]
     return np.array(encoded, "S")
+
+
+def _is_noisy(raw: NDArray[np.uint8]) -> bool:
+    """Return whether zlib would take long to save little, as for the positions of a large mesh."""
+    if len(raw) < 16 * PROBE_BYTES:
+        return False
+    probe = raw[len(raw) // 2 :][:PROBE_BYTES]
+    return len(zlib.compress(probe.data, 3)) > 0.75 * PROBE_BYTES
 
 
 def _narrow(values: Indices) -> NDArray[Any]:

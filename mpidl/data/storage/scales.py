@@ -35,7 +35,7 @@ def _write_coordinate(file: h5py.File, name: str, grid: FieldGrid) -> None:
     coordinate = grid.coordinates[name]
     values = coordinate.values.values.reshape([grid.shape[axis] for axis in coordinate.axes])
     dtype = h5py.string_dtype() if values.dtype.kind == "S" else values.dtype
-    dataset = file.create_dataset(name, data=values.astype(dtype))
+    dataset = file.create_dataset(name, data=values.astype(dtype, copy=False))
     dataset.attrs.update(coordinate.attributes)
     if name in grid.names:
         dataset.make_scale(name)

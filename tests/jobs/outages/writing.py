@@ -69,8 +69,8 @@ def fail_each_call():
     for options in (
         {"overwrite": True},
         {"overwrite": True, "shared": True},
+        {"append": True, "direct": False},
         {"append": True},
-        {"append": True, "direct": True},
     ):
         replace_samples(options)
         calls = Counter(list_calls())
@@ -93,7 +93,7 @@ def replace_samples(options, **plan):
         writer.append(x=[0.0])
     set_plan(root, **plan)
     with ShardWriter(root / "set", **options) as writer:
-        if "direct" in options:
+        if options == {"append": True}:
             writer.append(x=[1.0])
             writer.append_parts(x=2.0)
         else:

@@ -86,7 +86,7 @@ def test_all_ranks_write_an_equal_share_once(folder, context, monkeypatch):
     nodes = np.random.default_rng(0).permutation(1001)[context.rank :: context.size]
     columns = slice(*(1003 * (context.rank + n) // context.size for n in (0, 1)))
     monkeypatch.setattr(os, "pwrite", write)
-    with ShardWriter(folder, append=True, direct=True) as writer:
+    with ShardWriter(folder, append=True) as writer:
         writer.append_parts(
             pencils=FieldPart(whole[..., columns], (0, 0, columns), whole.shape),
             mesh=FieldPart(whole[:, nodes], (0, nodes), whole.shape),
@@ -184,7 +184,7 @@ def test_parts_and_values_on_a_gpu(folder, context):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("direct", [False, True])
+@pytest.mark.parametrize("direct", [False, None])
 def test_no_rank_holds_a_whole_sample(direct, folder, context):
     peaks = []
     for rows in (4, 4, 40):  # MiB; the first imports modules

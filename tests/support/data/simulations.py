@@ -11,7 +11,7 @@ from mpidl.data.prepare.growing import choice, journal, spool, store
 from mpidl.data.prepare.growing.direct import buffered, layout
 from mpidl.data.storage.hdf5 import open_file
 
-DIRECT = 1000  # the seeds from here on use direct=True, with samples of several pages
+DIRECT = 1000  # the seeds from here on have samples of several pages, which can be written directly
 
 
 def draw_boxes(rng, shape, cuts):
@@ -53,9 +53,8 @@ class Simulation:
             (journal, "FRAME_BYTES", int(rng.choice([150, 1 << 20]))),
             (split_writer, "MAX_CHUNK_BYTES", int(rng.choice([60, 1 << 20]))),
         ]
-        self.is_direct = seed >= DIRECT
         self.shape = (2, 5, 6)
-        if self.is_direct:
+        if seed >= DIRECT:
             self.shape = (2, 67, 61)
             self.compression = None
             threshold = int(rng.choice([30_000, 30_000, 100_000]))  # one sample, or several
@@ -66,6 +65,7 @@ class Simulation:
                 (buffered, "STEP_BYTES", 50_000),
                 (layout, "GROUP_BYTES", threshold),
                 (layout, "HELD_BYTES", int(rng.choice([0, 1000]))),
+                (choice, "SMALL_COMMIT_BYTES", int(rng.choice([0, 60_000, 60_000, 110_000]))),
             ]
 
     @contextmanager
@@ -91,7 +91,7 @@ class Simulation:
     def run(self, folder, context, after_step=lambda step: None, **changes):
         rng = np.random.default_rng(self.seed)
         options = {"comm": context, "append": True, "compression": self.compression}
-        options |= {"direct": self.is_direct, **changes}
+        options |= changes
         with self.small_limits(), ShardWriter(folder, **options) as writer:
             writer.describe(axes={"u": ("variable", "y", "x")}, others="number")
             saved = next(iter(writer.resume(all_ranks=True)), {})  # all ranks share the generator

@@ -22,7 +22,6 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from mpidl.storage.reading import content_sha256
 from tests.support.data.damage import edit_manifest, flip_a_bit, reseal
 from tests.support.data.lanes import lane_order
 from tests.support.raising import raises
@@ -71,7 +70,7 @@ def test_the_manifest_says_what_is_there(make_dataset: Any) -> None:
         arrays["x"].std()
     )
     for shard in manifest.shards:
-        assert shard.sha256 == content_sha256(folder / shard.file)
+        assert (shard.sha256, shard.bytes) == (None, (folder / shard.file).stat().st_size)
 
 
 @pytest.mark.skipif(not shutil.which("h5ls"), reason="h5ls is not installed")

@@ -132,7 +132,7 @@ def test_a_simulation_without_commits(cuts, seed):
     simulation = Simulation(seed)
 
     def write(context):
-        with ShardWriter(DATA, comm=context, direct=simulation.is_direct) as writer:
+        with ShardWriter(DATA, comm=context) as writer:
             for step in range(3):
                 batch = simulation.draw_step(np.random.default_rng(step), step)
                 simulation.append(writer, batch, step, context)

@@ -1,7 +1,6 @@
-"""Shards are synced and hashed beside the writing, without other bytes or lost errors."""
+"""Shards are synced beside the writing, without lost errors."""
 
 import errno
-import hashlib
 import os
 import threading
 from contextlib import closing
@@ -13,9 +12,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpidl.comm.binding import Cores
 from mpidl.data import ShardWriter
-from mpidl.data.prepare import file_digests
 from mpidl.data.prepare.growing import choice, spool
 from mpidl.data.prepare.growing.retried_file import RetriedFile
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
@@ -56,8 +53,7 @@ def syncs(tmp_path, monkeypatch):
     return record
 
 
-def shard(context, cores=2, **options):
-    context = replace(context, cores=Cores(cores, cores))
+def shard(context, **options):
     source = source_from_arrays({"x": X}, "x")
     return write_dataset(source, DATA, WriteOptions(6, overwrite=True, **options), context, int)
 
@@ -68,7 +64,7 @@ def append(context, **options):
 
 
 def append_parts(context):
-    with ShardWriter(DATA, comm=context, direct=True) as writer:
+    with ShardWriter(DATA, comm=context) as writer:
         for sample in X:
             writer.append_parts(x=sample)
 
@@ -83,8 +79,8 @@ def copy_to_node(context):
 WRITERS = {
     "shard": shard,
     "shared": partial(shard, shared=True),
-    "journal": append,
-    "direct": partial(append, direct=True),
+    "journal": partial(append, direct=False),
+    "direct": append,
     "parts": append_parts,
 }
 
@@ -146,22 +142,3 @@ def test_writing_and_staging_without_threads(context, name, monkeypatch):
     monkeypatch.setattr(threading.Thread, "start", reject)
     WRITERS[name](context)
     assert np.array_equal(copy_to_node(context), X)
-
-
-@pytest.mark.parametrize(("cores", "expected"), [(1, 0), (2, 2), (64, 4)])
-def test_files_are_hashed_on_spare_cores_despite_an_outage(context, cores, expected, monkeypatch):
-    monkeypatch.setenv("MPIDL_RETRY_SECONDS", "60")
-    serial = shard(context, 1)
-    threads = set()
-
-    def hash_file(*arguments, original=file_digests.content_sha256):
-        if threading.current_thread() not in threads:
-            threads.add(threading.current_thread())
-            raise OSError(errno.ESTALE, "Stale file handle")
-        return original(*arguments)
-
-    monkeypatch.setattr(file_digests, "content_sha256", hash_file)
-    assert shard(context, cores) == serial
-    assert len(threads) == expected and not any(thread.is_alive() for thread in threads)
-    for entry in serial.shards:
-        assert entry.sha256 == hashlib.sha256((DATA / entry.file).read_bytes()).hexdigest()

@@ -139,7 +139,7 @@ class FieldDeclaration:
     def summarize(self) -> dict[str, str]:
         """Return a text for each argument of `describe`, by which ranks compare them."""
         coordinates = {
-            name: (along, values.shape, hashlib.sha256(values.tobytes()).hexdigest())
+            name: (along, values.shape, hashlib.sha256(values.data).hexdigest())
             for name, (along, values) in self.coordinates.items()
         }
         return {

@@ -1,4 +1,4 @@
-"""`ShardWriter(coordinates_once=True)` changes the files, but not what readers get."""
+"""Large coordinates are stored in a file of their own, which does not change what readers get."""
 
 import h5py
 import numpy as np
@@ -6,7 +6,8 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import ShardWriter
-from mpidl.data.schema.grids_file import GRIDS, MAX_REPEATED_VALUES
+from mpidl.data.schema import sequences
+from mpidl.data.schema.grids_file import COSTLY_BYTES, GRIDS, MAX_REPEATED_VALUES
 from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.errors import DataError
 from mpidl.storage import Operation, is_sealed
@@ -17,6 +18,7 @@ from tests.support.security.keys import keys  # noqa: F401
 from tests.unit.security.certified import new_ec, write_key
 
 NODES = MAX_REPEATED_VALUES + 1
+MESH = COSTLY_BYTES // 8
 
 
 def write(folder, commits=True, nodes=NODES, **options):
@@ -52,14 +54,57 @@ def test_large_coordinates_are_in_one_file(tmp_path, monkeypatch, commits, first
 
 
 @pytest.mark.ci
-def test_the_file_is_signed_and_encrypted(tmp_path, keys, monkeypatch):
+@pytest.mark.parametrize("direct", [False, True])
+@pytest.mark.parametrize("commits", [False, True])
+def test_by_default_only_the_shards_repeat_a_mesh(tmp_path, monkeypatch, commits, direct):
+    xarray = pytest.importorskip("xarray")
+    monkeypatch.setattr("mpidl.data.prepare.growing.choice.DIRECT_BYTES", 1)
+    write(tmp_path / "flow", commits, MESH, direct=direct)
+    manifest = write(tmp_path / "flow", nodes=MESH, append=True, direct=direct)
+    positions = np.random.default_rng(0).random(MESH)
+    for shard in manifest.shards:
+        stored = xarray.load_dataset(tmp_path / "flow" / shard.file, engine="h5netcdf")
+        assert np.array_equal(stored.u.coords["px"], positions)
+    grid = read_dataset(tmp_path / "flow")[1].grids.fields["u"]
+    assert np.array_equal(grid.array("px").ravel(), positions)
+    for name in "manifest.json", "writer.bin":
+        assert (tmp_path / "flow" / name).stat().st_size < NODES
+
+
+def test_a_shard_waits_for_more_samples_than_coordinates(tmp_path, monkeypatch):
+    monkeypatch.setattr("mpidl.data.prepare.growing.choice.DIRECT_BYTES", 1)
+    monkeypatch.setattr("mpidl.data.prepare.growing.choice.SMALL_COMMIT_BYTES", 1)
+    with ShardWriter(tmp_path / "flow") as writer:
+        writer.describe(axes={"u": "node"}, coordinates={"px": ("node", np.arange(1.0 * NODES))})
+        for step in range(20):
+            writer.append(u=np.full((1, NODES), step, np.uint8))
+            writer.commit()
+    assert [shard.samples for shard in writer.manifest.shards] == [1, 8, 9, 2]
+
+
+def test_noisy_coordinates_are_not_compressed_but_join_compressed_ones(tmp_path, monkeypatch):
+    def count_stored(name):
+        manifest = write(tmp_path / name, False, MESH)
+        return max(len(coordinate.values.data) for coordinate in manifest.grids.coordinates)
+
+    assert count_stored("a") >= COSTLY_BYTES
+    monkeypatch.setattr(sequences, "PROBE_BYTES", COSTLY_BYTES)
+    monkeypatch.setattr(sequences, "_SHARED", {})
+    assert count_stored("b") < COSTLY_BYTES
+    assert main(["shard", f"{tmp_path}/a", f"{tmp_path}/b", f"--out={tmp_path}/both"]) == 0
+    assert read_dataset(tmp_path / "both")[1].samples == 4
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("options", [{"coordinates_once": True}, {"nodes": MESH}])
+def test_the_file_is_signed_and_encrypted(tmp_path, keys, monkeypatch, options):
     key = write_key(tmp_path / "key.pem", new_ec())
     settings = f"sign_checkpoints = true\nidentity = '{key}'\ntrusted = ['{tmp_path}/key.pub']"
     (tmp_path / "site.toml").write_text(f"[security]\nrequire_signatures = true\n{settings}")
     monkeypatch.setenv("MPIDL_SECURITY", str(tmp_path / "site.toml"))
     for _ in range(2):
         with Operation(seal_for=["alice"]):
-            written = write(tmp_path / "flow", append=True, coordinates_once=True)
+            written = write(tmp_path / "flow", append=True, **options)
     assert is_sealed(tmp_path / "flow" / GRIDS)
     assert main(["verify", str(tmp_path / "flow")]) == 0
     assert read_dataset(tmp_path / "flow")[1].grids == written.grids
@@ -77,12 +122,7 @@ def test_a_damaged_file_is_named(tmp_path, damage):
 
 @pytest.mark.parametrize(
     ("nodes", "once", "note"),
-    [
-        (NODES - 1, True, "has no effect"),
-        (NODES, False, ""),
-        (1 << 17, False, "coordinates_once=True"),
-        (1 << 17, True, ""),
-    ],
+    [(NODES - 1, True, "has no effect"), (NODES, True, ""), (MESH, False, "")],
 )
 def test_the_notes(tmp_path, capsys, nodes, once, note):
     with Operation():

@@ -1,4 +1,4 @@
-"""`ShardWriter(direct=True)` writes each page once, and leaves ordinary, verifiable HDF5 files."""
+"""Direct writing stores each page once, and leaves ordinary, verifiable HDF5 files."""
 
 import errno
 import os
@@ -6,7 +6,6 @@ import sys
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import product
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -22,6 +21,7 @@ from mpidl.data.prepare import writer as split_writer
 from mpidl.data.prepare.growing import choice, spool
 from mpidl.data.prepare.growing.direct import buffered, layout
 from mpidl.data.prepare.growing.direct.hashed_file import HashedFile
+from mpidl.data.prepare.growing.journal import SampleJournal
 from mpidl.data.prepare.growing.records import SampleSchema
 from mpidl.data.prepare.growing.retried_file import RetriedFile
 from mpidl.data.schema.field import Field
@@ -38,6 +38,7 @@ from tests.support.thread_ranks import on_ranks
 from tests.unit.security.certified import new_ec, write_key
 
 SET = Path("set")
+PATHS = (False, None, True)  # the values of `direct`
 U = np.random.default_rng(0).normal(size=(5, 3, 37, 41)) + np.array([0, 9, 99])[:, None, None]
 
 
@@ -137,7 +138,7 @@ def test_batches_become_contiguous_or_chunked_datasets(rows, group_bytes, held, 
         "é": np.asfortranarray(rng.integers(9, 99, (rows, 13), "u1")),
         "y": np.arange(float(rows)),
     }
-    with ShardWriter(SET, direct=True) as writer:
+    with ShardWriter(SET) as writer:
         for batch in np.split(np.arange(rows), np.sort(rng.integers(rows, size=9))):
             writer.append({name: array[batch] for name, array in fields.items()})
     (shard,) = compare(fields).shards
@@ -159,14 +160,68 @@ def test_small_commits_keep_the_journal_and_the_order():
 
     x = U.reshape(15, -1)[:11]
     on_ranks(2, run)
-    shards = [(shard.samples, shard.sha256 is None) for shard in compare({"x": x}).shards]
-    assert shards == [(1, False), (1, False), (2, False), (2, False), (4, True), (1, False)]
+    assert [shard.samples for shard in compare({"x": x}).shards] == [1, 1, 2, 2, 4, 1]
+
+
+@pytest.mark.parametrize("call", ["append", "append_parts"])
+@pytest.mark.parametrize(("direct", "files"), [(None, 6), (False, 6), (True, 32)])
+def test_small_commits_make_a_file_each_only_on_request(call, direct, files):
+    with ShardWriter(SET, direct=direct) as writer:
+        for step in range(32):
+            getattr(writer, call)(u=U[:1] + step if call == "append" else U[0] + step)
+            writer.commit()
+    assert len(compare({"u": U[0] + np.arange(32).reshape(-1, 1, 1, 1)}).shards) == files
+
+
+@pytest.mark.parametrize("call", ["append", "append_parts"])
+def test_only_the_start_of_a_large_commit_follows_a_small_one_into_the_journal(call, monkeypatch):
+    def write(journal, values, original=SampleJournal.write):
+        journaled.append(values.nbytes)
+        original(journal, values)
+
+    journaled = []
+    monkeypatch.setattr(SampleJournal, "write", write)
+    monkeypatch.setattr(choice, "SMALL_COMMIT_BYTES", 3 * U[0].nbytes)
+    with ShardWriter(SET) as writer:
+        for count in (1, 5, 5):
+            for u in U[:count]:
+                getattr(writer, call)(u=u[None] if call == "append" else u)
+            writer.commit()
+    assert sum(journaled) == 2 * U[0].nbytes
+    compare({"u": np.concatenate([U[:1], U, U])})
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.slow) for n in range(6, 200))]
+)
+def test_samples_keep_their_order_while_the_path_changes(seed, monkeypatch):
+    """Ranks take turns at the journal, and all of them write a shard after a large commit."""
+
+    def run(context):
+        with ShardWriter(SET, comm=context, append=seed % 2) as writer:
+            for step, row in enumerate(x):
+                if is_whole[step]:
+                    writer.append(x=row[None][: context.is_root])
+                else:
+                    writer.append_parts(x=scatter(row, context, step))
+                if step in commits:
+                    writer.commit()
+
+    rng = np.random.default_rng(seed)
+    ranks = 1 if seed % 3 == 0 else 3
+    x = rng.random((40, rng.choice([90, 260]), 10))
+    is_whole = rng.random(len(x)) < (0.4 if ranks == 1 else seed % 6 == 1)
+    commits = set(np.cumsum(rng.choice([1, 1, 1, 2, 3, 9], len(x))).tolist())
+    monkeypatch.setattr(choice, "SMALL_COMMIT_BYTES", int(rng.integers(2, 7)) * x[0].nbytes)
+    monkeypatch.setattr(spool, "SHARD_BYTES", int(rng.integers(2, 12)) * x[0].nbytes)
+    on_ranks(ranks, run)
+    compare({"x": x})
 
 
 @pytest.mark.parametrize("call", ["append", "append_parts"])
 def test_large_samples_with_a_held_field_of_several_stripes(call):
     fields = {"u": U, "v": U[:, 0] + 1}
-    with ShardWriter(SET, direct=True) as writer, pytest.MonkeyPatch.context() as patch:
+    with ShardWriter(SET) as writer, pytest.MonkeyPatch.context() as patch:
         patch.setattr(layout, "HELD_BYTES", 1 << 40)
         for sample in [slice(None)] if call == "append" else range(len(U)):
             getattr(writer, call)({name: array[sample] for name, array in fields.items()})
@@ -174,7 +229,7 @@ def test_large_samples_with_a_held_field_of_several_stripes(call):
 
 
 def test_mixed_calls_keep_their_order():
-    with ShardWriter(SET, direct=True) as writer:
+    with ShardWriter(SET) as writer:
         for call, u in zip("apapa", U, strict=True):
             writer.append(u=u[None]) if call == "a" else writer.append_parts(u=u)
     compare({"u": U})
@@ -191,35 +246,37 @@ def test_jobs_with_and_without_the_option_continue_each_other(seed):
                 sys.exit(0)
 
         with simulation.small_limits(), suppress(SystemExit):
-            on_ranks(1 + job % 3, partial(simulation.run, SET, after_step=stop, direct=job % 2))
+            on_ranks(
+                1 + job % 3, partial(simulation.run, SET, after_step=stop, direct=PATHS[job % 3])
+            )
     simulation.check_finished(SET)
 
 
-def test_manifests_and_records_get_the_newest_versions(context, capfd):
+def test_manifests_and_records_get_the_newest_versions(context):
     for stop, direct in [(2, False), (3, True), (4, False)]:
         manifest = simulate(context, stop, direct=direct)
         record = msgspec.msgpack.decode((SET / STATE).read_bytes())
         assert (manifest.version, record["mpidl"]["format"]) == (14, 3)
-    assert capfd.readouterr().err.count("direct=True") == 1
 
 
-@pytest.mark.parametrize("term", ["compression", "shared", "encryption"])
-def test_a_note_names_what_needs_the_journal(term, keys, capfd):
+@pytest.mark.parametrize("term", ["compression", "shared", "encryption", "file_sha256"])
+@pytest.mark.parametrize("direct", [None, True])
+def test_a_note_names_what_needs_the_journal(term, direct, keys, capfd):
     options = {"compression": "lzf" if term == "compression" else None, "shared": term == "shared"}
     with (
         Operation(seal_for=["bob"] * (term == "encryption")),
-        ShardWriter(SET, direct=True, **options) as writer,
+        ShardWriter(SET, direct=direct, file_sha256=term == "file_sha256", **options) as writer,
     ):
         writer.append_parts(u=U[0])
-    assert writer.manifest.shards[0].sha256
-    assert capfd.readouterr().err.count(f"no effect with {term}") == 1
+    assert bool(writer.manifest.shards[0].sha256) == (term == "file_sha256")
+    assert capfd.readouterr().err.count(f"no effect with {term}") == bool(direct)
 
 
 @pytest.mark.parametrize("calls", ["pdpa", "padap", "pd", "ad"])
 def test_open_shards_are_encrypted_after_a_late_input(calls, keys):
     samples = iter(U)
     write_output("secret", b"1", ["bob"])
-    with ShardWriter(SET, direct=True) as writer:
+    with ShardWriter(SET) as writer:
         for call in calls:
             if call == "d":
                 read_bytes(Path("secret"))
@@ -268,7 +325,7 @@ def test_xarray_and_an_index_read_the_shards(rows):
     xarray = pytest.importorskip("xarray")
     axes = "variable", "y", "x"
     coordinates = {"variable": ["u", "v", "é"], "x": np.arange(41) / 2}
-    with ShardWriter(SET, labels="b", direct=True) as writer:
+    with ShardWriter(SET, labels="b") as writer:
         writer.describe(axes={"a": axes, "b": axes}, coordinates=coordinates, units={"b": "K"})
         writer.append(a=U[:rows], b=-U[:rows])
     shard = xarray.load_dataset(SET / "shard-00000.h5", engine="h5netcdf")
@@ -368,16 +425,6 @@ def test_a_shard_is_first_buffered_then_written_in_steps_and_can_be_discarded(si
     assert [*map(len, shard.unwritten.values())] == {3000: [2], 10_000: [0], 20_000: []}[size]
     shard.discard()
     assert not SET.exists()
-
-
-def test_the_option_is_used_or_suggested_from_the_same_size(capfd):
-    for size, requested, shared in product((19_999, 20_000), (False, True), (False, True)):
-        rule = choice.WritePathChoice(split_writer.WriteOptions(1, shared=shared), requested)
-        rule.advise(Path(str(size)), size)
-        log, helps = capfd.readouterr().err, size == 20_000 and not shared
-        assert rule.is_direct(size) == (helps and requested)
-        assert ("as fast" in log) == (helps and not requested)
-        assert ("no effect" in log) == (shared and requested)
 
 
 def test_pages_are_synced_once_report_progress_and_notice_a_truncation(monkeypatch):

@@ -84,7 +84,7 @@ def test_a_batch_of_large_samples_is_written_directly(monkeypatch):
     monkeypatch.setattr("mpidl.data.prepare.growing.direct.layout.HELD_BYTES", 1 << 40)
     monkeypatch.setattr("mpidl.data.prepare.writer.choose_box_shape", lambda *field: (2, 3))
     fields = {"x": np.arange(63.0).reshape(3, 7, 3), "y": -np.arange(45.0).reshape(3, 5, 3)}
-    with ShardWriter(SET, direct=True) as writer:
+    with ShardWriter(SET) as writer:
         writer.append(**fields)
     with h5py.File(next(SET.glob("*.h5"))) as file:
         np.testing.assert_equal({name: file[name][:] for name in fields}, fields)

@@ -27,7 +27,7 @@ VALUES = np.random.default_rng(0).integers(0, 255, (2400, 500), np.uint8)
 VARIANTS = {
     "plain": {},
     "shared": {"shared": True},
-    "gzip": {"compression": "gzip"},
+    "gzip": {"compression": "gzip", "file_sha256": True},
     "lzf": {"compression": "lzf"},
     "encrypted": {"seal_for": ("alice",)},
     "encrypted gzip": {"seal_for": ("alice",), "compression": "gzip"},

@@ -15,9 +15,9 @@ from mpidl.errors import DataError
 from tests.support.raising import raises
 
 
-def write_shard(folder, size, width):
+def write_shard(folder, size, width, **options):
     x = np.random.default_rng(0).integers(256, size=(size // width, width), dtype=np.uint8)
-    with ShardWriter(folder) as writer:
+    with ShardWriter(folder, **options) as writer:
         writer.append(x=x)
     (shard,) = writer.manifest.shards
     path = folder / shard.file
@@ -33,8 +33,9 @@ def flipping(path, offset):
         os.pwrite(file.fileno(), original, offset)
 
 
-def test_the_tree_replaces_the_serial_hash(tmp_path, monkeypatch):
-    x, shard, path, start = write_shard(tmp_path / "set", 1_100_000, 1001)
+@pytest.mark.parametrize("file_sha256", [False, True])
+def test_the_tree_replaces_the_serial_hash(tmp_path, monkeypatch, file_sha256):
+    x, shard, path, start = write_shard(tmp_path / "set", 1_100_000, 1001, file_sha256=file_sha256)
     monkeypatch.setattr(shard_index, "COMPARED_BYTES", 100 * BLOCK)
     with monkeypatch.context() as patch:
         patch.delattr(shard_checks, "content_sha256")
@@ -42,7 +43,7 @@ def test_the_tree_replaces_the_serial_hash(tmp_path, monkeypatch):
     borders = start + x.nbytes, shard.index.offset, shard.index.offset + shard.index.bytes
     offsets = [*range(0, borders[0], 200_001), *range(shard.bytes - 1, borders[0], -701)]
     for offset in (*offsets, *borders, *(border - 1 for border in borders)):
-        with flipping(path, offset), raises(DataError, match="its SHA-256"):
+        with flipping(path, offset), raises(DataError, match="SHA-256"):
             shard_checks.verify_shard(path, shard, checksum=True)
     os.truncate(path, shard.bytes + 1)
     assert shard_checks.find_shard_damage(path, shard)

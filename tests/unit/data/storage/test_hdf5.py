@@ -166,7 +166,7 @@ def test_a_shard_out_of_reach_is_not_called_damaged(
         monkeypatch.setattr("mpidl.data.storage.arrays.file_bytes.read_rows", fail)
         with pytest.raises(UnreadableError, match=r"shard-00001\.h5"):
             reader.read([(15, 18)])
-    monkeypatch.setattr("mpidl.data.storage.shard_checks.content_sha256", fail)
+    monkeypatch.setattr("mpidl.data.storage.shard_checks.matches_index", fail)
     with pytest.raises(UnreadableError, match=r"shard-00000\.h5"):
         Reader(folder)
     monkeypatch.setattr("mpidl.data.schema.manifest.read_limited", fail)

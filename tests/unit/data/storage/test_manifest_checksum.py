@@ -190,16 +190,25 @@ def test_look_compares_a_small_dataset_and_says_if_it_does_not(folder, run, monk
 
 @pytest.mark.parametrize("shared", [False, True])
 def test_blocks_are_verified_without_the_sha256_of_the_file(tmp_path, shared):
-    default = write(tmp_path / "default", shared=shared)
-    folder = write(tmp_path / "set", shared=shared, file_sha256=False)
+    hashed = write(tmp_path / "hashed", shared=shared, file_sha256=True)
+    folder = write(tmp_path / "set", shared=shared)
     (shard,) = load_manifest(folder).shards
     assert shard.sha256 is None
     digest = hashlib.sha256((folder / shard.file).read_bytes()).hexdigest()
-    assert digest == load_manifest(default).shards[0].sha256
+    assert digest == load_manifest(hashed).shards[0].sha256
     assert np.array_equal(read(folder)["x"], X)
     damage_shard(folder)
     with pytest.raises(DataError, match="damaged"):
         read(folder)
+
+
+@pytest.mark.parametrize("flags", [[], ["--no-file-sha256"], ["--file-sha256"]])
+def test_shard_stores_the_sha256_of_a_file_on_request(tmp_path, run, flags):
+    np.save(tmp_path / "x.npy", X)
+    run("shard", tmp_path / "x.npy", "--out", tmp_path / "set", *flags)
+    for shard in load_manifest(tmp_path / "set").shards:
+        digest = hashlib.sha256((tmp_path / "set" / shard.file).read_bytes()).hexdigest()
+        assert shard.sha256 == (digest if flags == ["--file-sha256"] else None)
 
 
 class TestArchiving:
@@ -208,12 +217,11 @@ class TestArchiving:
         monkeypatch.chdir(tmp_path)
         write_key(tmp_path / "key.pem", new_ec())
 
-    def test_signed_commits_keep_the_sha256_and_say_so(self, tmp_path, run, capfd, monkeypatch):
+    def test_signed_commits_keep_the_sha256(self, tmp_path, run, monkeypatch):
         site = tmp_path / "site.toml"
         site.write_text(f"[security]\nsign_checkpoints = true\nidentity = '{tmp_path}/key.pem'\n")
         monkeypatch.setenv("MPIDL_SECURITY", str(site))
-        assert load_manifest(write("set", file_sha256=False)).shards[0].sha256
-        assert "has no effect" in capfd.readouterr().err
+        assert load_manifest(write("set")).shards[0].sha256
         assert run("verify", "set", "--trusted", "key.pub").out.startswith("intact")
 
     @pytest.mark.parametrize("names_files", [False, True])
@@ -233,7 +241,7 @@ class TestArchiving:
     def test_the_checks_survive_encryption(self, tmp_path, run):
         np.save(tmp_path / "x.npy", X)
         sealed, folder = tmp_path / "sealed", tmp_path / "set"
-        run("shard", tmp_path / "x.npy", "--out", sealed, "--seal-for", "alice", "--no-file-sha256")
+        run("shard", tmp_path / "x.npy", "--out", sealed, "--seal-for", "alice")
         assert all(shard.sha256 is None for shard in load_manifest(sealed).shards)
         assert np.array_equal(*read(sealed).values(), X)
         run("unseal", sealed, "--out", folder)
