@@ -59,7 +59,7 @@ $(SAMPLE)/%/manifest.json: mpidl/data/schema/manifest.py | setup-run
 
 # One file for all ranks, which MPI-IO needs
 $(SAMPLE)/shared/%/manifest.json: mpidl/data/schema/manifest.py | setup-run
-	@$(shard_split) --shared --no-file-sha256
+	@$(shard_split) --shared
 
 data/digits/train/manifest.json: mpidl/data/schema/manifest.py | setup-run
 	@scripts/setup.sh digits

@@ -82,10 +82,7 @@ def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
     for row in tables["shards"]:
         peer = max(select([row], "h5py", "`np.memmap`"))
         reading += [rate / peer for rate in select([row], "first epoch", "later epochs")]
-    direct = select(tables["writer"], "speedup (range)", only="direct=True", without="single")
-    journal = select(
-        tables["writer"], "speedup (range)", only="append|sha256=", without="single|direct"
-    )
+    writing = select(tables["writer"], "speedup (range)", only="append|shared=")
     copying = select(tables["plain-copying"], "speedup (range)")
     checkpoints = select(tables["checkpoint"], "value", only="speedup over torch")
     for column in "stall", "durable after":
@@ -95,7 +92,7 @@ def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
         Claim("the default all-reduce", "all-reduce-on-one-node", "Open MPI", divide(mpi, auto)),
         Claim("the ring", "", "Open MPI", divide(mpi, ring)),
         Claim("reading", "data-loading", "h5py or `np.memmap`", reading),
-        Claim("writing batches", "writing", "h5py", direct, "`direct=True`", journal),
+        Claim("writing", "writing", "h5py", writing),
         Claim("sharding and staging", "sharding-and-staging", "h5py; a copy", copying),
         Claim("checkpoints", "checkpoints", "PyTorch", checkpoints),
     ]

@@ -30,7 +30,7 @@ def draw_waves(count: int, seed: int) -> np.ndarray:
 if __name__ == "__main__":
     task = int(sys.argv[1])
     viscosities = np.linspace(0.05, 0.4, 32)[task::4]
-    with ShardWriter(f"data/burgers/{task}", labels="end", append=True, direct=True) as writer:
+    with ShardWriter(f"data/burgers/{task}", labels="end", append=True) as writer:
         writer.describe(axes={"start": ("x",), "end": ("x",)})
         for run in range(writer.resume().get("run", 0), 8):
             start = draw_waves(8, seed=4 * run + task)

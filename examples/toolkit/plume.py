@@ -45,7 +45,7 @@ def main() -> None:
     rng = np.random.default_rng(0)
     first = 0
     smoke = np.empty(0)
-    with ShardWriter("data/plume", comm=comm, append=True, direct=True) as writer:
+    with ShardWriter("data/plume", comm=comm, append=True) as writer:
         writer.describe(
             axes={"smoke": ("y", "x")},
             coordinates={"y": meters, "x": meters},

@@ -28,9 +28,7 @@ def solve(parameters: np.ndarray) -> np.ndarray:
 def main() -> None:
     comm = MPI.COMM_WORLD
     rng = np.random.default_rng(comm.rank)
-    with ShardWriter(
-        "data/heat", comm=comm, labels="temperature", overwrite=True, direct=True
-    ) as writer:
+    with ShardWriter("data/heat", comm=comm, labels="temperature", overwrite=True) as writer:
         for _ in range(8 + comm.rank):  # the counts may differ
             parameters = rng.uniform(0.2, 1, (64, 2)).astype(np.float32)
             writer.append(parameters=parameters, temperature=solve(parameters))

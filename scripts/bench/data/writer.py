@@ -2,13 +2,13 @@
 
     python scripts/bench/data/writer.py
 
-Two ranks write each kind of data, and sync. Serial h5py appends to one file for each rank. Parallel
-h5py fills one contiguous dataset whose size it knows in advance. Neither computes checksums or
-statistics, except in the row that says so. A snapshot is synced or committed at once. The writers
-alternate, and the table has medians. CPU time includes MPI's polling.
+Two ranks write each kind of data, and sync. mpidl gets no option that concerns speed. h5py knows
+the number of samples in advance, and fills contiguous datasets: in a file for each rank, or in one
+file through MPI-IO. It syncs whenever mpidl commits, and computes no checksums or statistics,
+except in the row that says so. The writers alternate, and the table has medians. CPU time includes
+MPI's polling.
 """
 
-import ctypes
 import hashlib
 import os
 import subprocess
@@ -30,10 +30,10 @@ from mpidl.files import sync
 
 GRID = (256, 256, 256)
 ROUNDS = int(os.environ.get("ROUNDS", "5"))
-SYNC_FILE_RANGE_WRITE = 2
-FLOATS = "float32 batches"
-SNAPSHOTS = "snapshots of 64 MiB"
-DIRECT = "`append`, `direct=True`"
+NODES = 400_000
+MESH = {name: ("node", np.random.default_rng(n).random(NODES)) for n, name in enumerate("abc")}
+BATCHES = "64 samples of 4 kB"
+SNAPSHOTS = "snapshots of 64 MiB, a commit each"
 Batch = dict[str, np.ndarray]
 Writer = Callable[[Path, Batch, int], None]  # writes a batch so many times
 
@@ -47,12 +47,14 @@ class Workload(NamedTuple):
 
 
 def with_mpidl(
-    path: Path, batch: Batch, steps: int, *, commits: bool = False, **options: bool
+    path: Path, batch: Batch, steps: int, *, every: int = 0, shared: bool = False
 ) -> None:
-    with data.ShardWriter(path, missing="ocean" in batch, **options) as writer:
+    with data.ShardWriter(path, missing="ocean" in batch, shared=shared) as writer:
+        if "mesh" in batch:
+            writer.describe(axes={"mesh": "node"}, coordinates=MESH)
         for step in range(1, steps + 1):
             writer.append(batch)
-            if commits and step % 10 == 0:
+            if every and step % every == 0:
                 writer.commit(step=step)
 
 
@@ -61,8 +63,8 @@ def find_slab() -> slice:
     return slice(*(GRID[0] * (job.rank + n) // job.size for n in (0, 1)))
 
 
-def with_parts(path: Path, batch: Batch, steps: int, *, direct: bool = False) -> None:
-    with data.ShardWriter(path, direct=direct) as writer:
+def with_parts(path: Path, batch: Batch, steps: int) -> None:
+    with data.ShardWriter(path) as writer:
         for step in range(steps):
             writer.append_parts(u=data.FieldPart(batch["u"], find_slab(), GRID))
             writer.commit(step=step)
@@ -77,74 +79,83 @@ def with_h5py_snapshots(path: Path, batch: Batch, steps: int) -> None:
 
 
 def with_h5py(
-    path: Path, batch: Batch, steps: int, *, checks: bool = False, early: bool = False
+    path: Path, batch: Batch, steps: int, *, every: int = 0, checks: bool = False
 ) -> None:
+    job = mpidl.init()
+    path = Path(f"{path}-{job.rank}")
     digest = hashlib.sha256()
-    start_writeback = ctypes.CDLL(None).sync_file_range
-    whole_file = ctypes.c_int64(0), ctypes.c_int64(0)
-    with h5py.File(f"{path}-{mpidl.init().rank}", "w") as file:
-        stored = {}
-        for name, array in batch.items():
-            rows = len(array) if array.nbytes > 4096 else 1024
-            form = {"maxshape": (None, *array.shape[1:]), "chunks": (rows, *array.shape[1:])}
-            stored[name] = file.create_dataset(name, data=array[:0], **form)
+    with h5py.File(path, "w") as file:
+        if "mesh" in batch and job.is_root:
+            file.update({name: positions for name, (_, positions) in MESH.items()})
+        stored = create_datasets(file, batch, steps)
         for step in range(1, steps + 1):
             for name, array in batch.items():
-                stored[name].resize(step * len(array), axis=0)
-                stored[name][-len(array) :] = array
+                stored[name][(step - 1) * len(array) : step * len(array)] = array
                 if checks:
                     digest.update(array)
                     array.min(), array.max(), array.mean(dtype="f8"), array.var(dtype="f8")
-            if early and step % 4 == 0:
-                start_writeback(file.id.get_vfd_handle(), *whole_file, SYNC_FILE_RANGE_WRITE)
-        file.flush()
-        os.fsync(file.id.get_vfd_handle())
+            if every and step % every == 0:
+                file.flush()
+                sync(path)
+    sync(path)
 
 
 def with_parallel_h5py(path: Path, batch: Batch, steps: int) -> None:
     job = mpidl.init()
     with h5py.File(path, "w", driver="mpio", comm=job.comm) as file:
-        x = file.create_dataset("x", (steps, job.size, *batch["x"].shape), "f4")
-        for step in range(steps):
-            x[step, job.rank] = batch["x"]
+        stored = create_datasets(file, batch, job.size * steps)
+        for step in range(job.rank * steps, (job.rank + 1) * steps):
+            for name, array in batch.items():
+                stored[name][step * len(array) : (step + 1) * len(array)] = array
     sync(path)
 
 
-APPENDERS: dict[str, Writer] = {
-    "h5py": with_h5py,
-    DIRECT: partial(with_mpidl, direct=True),
-    "`append`": with_mpidl,
-}
-VARIANTS: dict[str, Writer] = {
-    "`append`, `shared=True`": partial(with_mpidl, shared=True),
-    "the same with `file_sha256=False`": partial(with_mpidl, shared=True, file_sha256=False),
-    f"{DIRECT}, a commit every 10 MiB": partial(with_mpidl, commits=True, direct=True),
-    "h5py with early writeback": partial(with_h5py, early=True),
-    "h5py with SHA-256 and statistics": partial(with_h5py, checks=True),
-    "parallel h5py": with_parallel_h5py,
-}
-SNAPSHOT_WRITERS: dict[str, Writer] = {
-    "parallel h5py": with_h5py_snapshots,
-    "`append_parts`, `direct=True`": partial(with_parts, direct=True),
-    "`append_parts`": with_parts,
-}
+def create_datasets(file: h5py.File, batch: Batch, steps: int) -> dict[str, h5py.Dataset]:
+    return {
+        name: file.create_dataset(name, (steps * len(array), *array.shape[1:]), array.dtype)
+        for name, array in batch.items()
+    }
+
+
+def list_appenders(every: int = 0) -> dict[str, Writer]:
+    return {"h5py": partial(with_h5py, every=every), "`append`": partial(with_mpidl, every=every)}
 
 
 def create_workloads() -> dict[str, Workload]:
     rng = np.random.default_rng(mpidl.init().rank)
-    floats = {"x": rng.standard_normal((64, 64, 64), "f4")}
+
+    def draw(count: int, *shape: int) -> Batch:
+        return {
+            "x": rng.random((count, *shape), "f4"),
+            "y": rng.integers(10, size=count, dtype="i4"),
+        }
+
     images = {"x": rng.integers(256, size=(85, 64, 64, 3), dtype="u1"), "y": np.arange(85) % 10}
     ocean = rng.random((4, 180, 360), "f4")
     ocean[:, :20] = ocean[:, 60:150, 40:180] = np.nan
-    sample = {"x": rng.random((1, 40), "f4"), "y": rng.random(1, "f4")}
     rows = find_slab()
     slab = rng.random((rows.stop - rows.start, *GRID[1:]), "f4")
+    plain = list_appenders()
+    checked = {"h5py with SHA-256 and statistics": partial(with_h5py, checks=True)}
+    shared = {
+        "parallel h5py": with_parallel_h5py,
+        "`shared=True`": partial(with_mpidl, shared=True),
+    }
+    parts = {"parallel h5py": with_h5py_snapshots, "`append_parts`": with_parts}
     return {
-        FLOATS: Workload(floats, 192, APPENDERS | VARIANTS),
-        "uint8 images with labels": Workload(images, 96, APPENDERS),
-        "ocean maps with NaN on land": Workload({"ocean": ocean}, 48, APPENDERS),
-        "single samples of 164 B": Workload(sample, 3000, APPENDERS),
-        SNAPSHOTS: Workload({"u": slab}, 4, SNAPSHOT_WRITERS),
+        "one sample of 32 B": Workload(draw(1, 7), 2000, plain),
+        "10,000 samples of 32 B": Workload(draw(10_000, 7), 250, plain),
+        BATCHES: Workload(draw(64, 1000), 320, plain | checked),
+        "one sample of 1 MB": Workload(draw(1, 250, 250, 4), 80, plain),
+        "85 uint8 images": Workload(images, 48, plain),
+        "4 ocean maps with NaN on land": Workload({"ocean": ocean}, 48, plain),
+        f"{BATCHES}, into one file": Workload(draw(64, 1000), 320, shared),
+        "one sample of 1 MB, into one file": Workload(draw(1, 250, 250, 4), 80, shared),
+        f"{BATCHES}, a commit every 5 MB": Workload(draw(64, 1000), 240, list_appenders(20)),
+        "a mesh of 400,000 nodes, a commit each": Workload(
+            {"mesh": rng.random((1, NODES), "f4")}, 20, list_appenders(1)
+        ),
+        SNAPSHOTS: Workload({"u": slab}, 3, parts),
     }
 
 
@@ -164,7 +175,7 @@ def measure(write: Writer, batch: Batch, steps: int) -> list[float]:
 def measure_peak(batch: Batch, steps: int) -> float:
     """Return the peak MiB of Python objects and arrays."""
     tracemalloc.start()
-    measure(APPENDERS[DIRECT], batch, steps)
+    measure(with_mpidl, batch, steps)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     return peak / 2**20
@@ -175,12 +186,11 @@ def count_file_bytes() -> int:
     return int(counts["rchar"]) + int(counts["wchar"])
 
 
-def measure_traffic(batch: Batch, *, direct: bool) -> float:
+def measure_traffic(batch: Batch) -> float:
     """Return the MiB that the busiest rank writes and reads for one snapshot."""
-    write = partial(with_parts, direct=direct)
-    measure(write, batch, 1)  # imports read files too
+    measure(with_parts, batch, 1)  # imports read files too
     before = count_file_bytes()
-    measure(write, batch, 1)
+    measure(with_parts, batch, 1)
     return max(mpidl.init().allgather_object(count_file_bytes() - before, int)) / 2**20
 
 
@@ -209,17 +219,15 @@ def compare(title: str, workload: Workload) -> None:
 def run_rank(parts: list[str]) -> None:
     workloads = create_workloads()
     if "speed" in parts:
-        report("| data | writer | MiB/s | MiB per CPU second | speedup (range) |")
+        report("| each call | writer | MiB/s | MiB per CPU second | speedup (range) |")
         for title, workload in workloads.items():
             compare(title, workload)
     if "memory" in parts:
-        _, small, large = (measure_peak(workloads[FLOATS].batch, n) for n in (2, 25, 256))
+        _, small, large = (measure_peak(workloads[BATCHES].batch, n) for n in (2, 105, 1047))
         report(f"A rank's arrays peak at {large:.1f} MiB for a shard, and {small:.1f} for a tenth.")
     if "traffic" in parts:
-        slab = workloads[SNAPSHOTS].batch
-        journaled, direct = (measure_traffic(slab, direct=direct) for direct in (False, True))
-        ranks = mpidl.init().size
-        report(f"The busiest of {ranks} ranks moves {journaled:.1f} MiB, or {direct:.1f} directly.")
+        traffic = measure_traffic(workloads[SNAPSHOTS].batch)
+        report(f"The busiest of {mpidl.init().size} ranks moves {traffic:.1f} MiB for a snapshot.")
 
 
 def run_job(ranks: int, *parts: str) -> None:

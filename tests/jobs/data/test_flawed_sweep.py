@@ -42,7 +42,7 @@ def simulate(run):
 @np.errstate(all="ignore")
 def write_sweep(dtype):
     for run in range(20):  # each job adds a shard
-        with ShardWriter("sweep", append=True, direct=True) as writer:
+        with ShardWriter("sweep", append=True) as writer:
             axes = {"u": ("xf", "y"), "v": ("x", "yf"), "h": ("x", "y")}
             writer.describe(axes=axes, others=["run", "time"])
             for fields, time in simulate(run):

@@ -70,7 +70,7 @@ def test_the_rod_with_mpi_io_and_pytest_mpi(terminal, opening, test, command):
     solver, simulate, setup, ring = (find_block(SOLVER, excerpt).text for excerpt in excerpts)
     terminal.save("solver.py", solver)
     expected = terminal.python(simulate, setup, ring, ranks=2)
-    shared = simulate.replace("direct=True", "shared=True, file_sha256=False")
+    shared = simulate.replace("overwrite=True", "overwrite=True, shared=True")
     setup = re.sub(r"reader = .*\n", terminal.text(opening), setup)
     actual = terminal.python(shared, setup, ring, "assert reader.uses_mpi; reader.close()", ranks=2)
     assert re.findall("epoch .*", actual) == re.findall("epoch .*", expected) != []

@@ -18,6 +18,7 @@ from mpidl.data.prepare.growing import choice
 from mpidl.errors import OUTAGE_CODES, MpidlError, outage_code
 from mpidl.files import early_sync, outages
 from mpidl.storage import Operation
+from tests.gpu.mock_cupy import fake_cupy
 from tests.jobs.outages.injector import PLAN, arm, set_plan
 from tests.support.data.simulations import DIRECT, Simulation, read_dataset
 
@@ -26,11 +27,19 @@ def is_encrypted(seed):
     return seed % 3 == 2 and seed < DIRECT
 
 
+def to_mock_gpu(array):
+    fake_cupy.install()
+    import cupy
+
+    return cupy.asarray(array)
+
+
 def simulate(seed, root, context, **plan):
+    to_device = to_mock_gpu if seed >= DIRECT and seed % 3 == 0 else np.asarray
     set_plan(root, **plan)
     arm()
     with Operation(seal_for=["alice"] * is_encrypted(seed)):
-        Simulation(seed).run(root / "set", context)
+        Simulation(seed, to_device).run(root / "set", context)
 
 
 def list_calls():

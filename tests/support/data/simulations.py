@@ -39,9 +39,10 @@ def read_dataset(folder):
 class Simulation:
     """Each step gives one decomposed sample, or up to three samples of single ranks."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, to_device=np.asarray):
         rng = np.random.default_rng(seed)
         self.seed = seed
+        self._to_device = to_device
         self.has_parts = seed % 2 == 0
         self.steps = int(rng.integers(8, 14))
         self.commits = {step for step in range(1, self.steps + 1) if rng.random() < 0.5} | {3}
@@ -106,15 +107,14 @@ class Simulation:
         rng = np.random.default_rng([self.seed, step])
         if not self.has_parts:
             is_local = rng.integers(context.size, size=len(batch["u"])) == context.rank
-            writer.append({name: array[is_local] for name, array in batch.items()})
+            writer.append({n: self._to_device(array[is_local]) for n, array in batch.items()})
             return
         sample = {name: array[0] for name, array in batch.items()}
         boxes = [
             b for b in draw_boxes(rng, self.shape, 5) if rng.integers(context.size) == context.rank
         ]
-        writer.append_parts(
-            sample, u=[FieldPart(sample["u"][box], box, self.shape) for box in boxes]
-        )
+        parts = [FieldPart(self._to_device(sample["u"][box]), box, self.shape) for box in boxes]
+        writer.append_parts(sample, u=parts)
 
     def expect(self, steps):
         rng = np.random.default_rng(self.seed)

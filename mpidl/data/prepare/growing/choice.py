@@ -11,6 +11,7 @@ from mpidl.storage import current_operation
 
 DIRECT_BYTES = 4 << 20  # fewer bytes of a rank between two commits do not deserve a file
 SMALL_COMMIT_BYTES = 32 << 20  # of a rank; a series of smaller commits shares its files
+SAMPLE_FACTOR = 4  # a further file is worth its large coordinates with so many times their bytes
 
 
 @dataclass
@@ -50,7 +51,7 @@ class WritePathChoice:
 
     def note_commit(self, samples: int, schema: SampleSchema) -> None:
         """Expect the next commit to be like this one, in which no rank has more than `samples`."""
-        limit = max(SMALL_COMMIT_BYTES, schema.repeated_bytes)
+        limit = max(SMALL_COMMIT_BYTES, SAMPLE_FACTOR * schema.repeated_bytes)
         is_small = self.direct is None and samples * schema.sample_bytes < limit
         self.journal_bytes = limit if is_small else 0
 

@@ -71,13 +71,13 @@ def test_by_default_only_the_shards_repeat_a_mesh(tmp_path, monkeypatch, commits
         assert (tmp_path / "flow" / name).stat().st_size < NODES
 
 
-def test_a_shard_waits_for_more_samples_than_coordinates(tmp_path, monkeypatch):
+def test_a_shard_waits_until_its_samples_outweigh_its_coordinates(tmp_path, monkeypatch):
     monkeypatch.setattr("mpidl.data.prepare.growing.choice.DIRECT_BYTES", 1)
     monkeypatch.setattr("mpidl.data.prepare.growing.choice.SMALL_COMMIT_BYTES", 1)
     with ShardWriter(tmp_path / "flow") as writer:
         writer.describe(axes={"u": "node"}, coordinates={"px": ("node", np.arange(1.0 * NODES))})
         for step in range(20):
-            writer.append(u=np.full((1, NODES), step, np.uint8))
+            writer.append(u=np.full((1, NODES), step, np.float32))
             writer.commit()
     assert [shard.samples for shard in writer.manifest.shards] == [1, 8, 9, 2]
 
