@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import mmap
 import os
@@ -59,3 +60,4 @@ def set_plan(root, **fields):
 def arm():
     """Apply the plan to this process."""
     ctypes.CDLL(None).arm(ctypes.byref(PLAN))
+    atexit.register(ctypes.CDLL(None).arm, None)  # MPICH makes file calls after PLAN is unmapped

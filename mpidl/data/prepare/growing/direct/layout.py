@@ -71,7 +71,7 @@ class DirectLayout:
 
     @cached_property
     def _start(self) -> int:
-        """The room for the header, whose size depends only on whether it describes chunks."""
+        """Return the room for the header, whose size depends only on whether it has chunks."""
         has_chunks = any(self._choose_chunks(name, self.capacity) for name in self.grouped)
         counts = (1, self.capacity) if has_chunks else (1,)
         longest = max(len(self._create_header(rows)[0]) for rows in counts)
