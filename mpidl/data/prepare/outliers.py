@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.decades import MANY_DECADES, count_decades
+from mpidl.data.schema.decades import MANY_DECADES, count_decades, list_absent
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field, has_overflowed, is_cut
 from mpidl.data.schema.manifest import NAME
@@ -171,7 +171,11 @@ def _find_outliers(field: Field, measures: _Measures, decades: Exact) -> NDArray
     usual_peaks = np.quantile(peaks, 0.75, axis=0, method="lower")
     if field.units and not field.columns:  # levels of one variable, of which some are nearly 0
         usual_peaks = usual_peaks.max()
-    return np.asarray(((sizes > ratios * usual) & (peaks > usual_peaks)) | (peaks >= HUGE))
+    is_outlier = ((sizes > ratios * usual) & (peaks > usual_peaks)) | (peaks >= HUGE)
+    if len(field.columns) == peaks.shape[1]:
+        absent = list_absent(dict(zip(field.columns, peaks.max(axis=0), strict=True)))
+        is_outlier &= ~np.isin(field.columns, absent)
+    return np.asarray(is_outlier)
 
 
 def _is_heavy_tail(ratios: Exact, numbers: Indices) -> bool:

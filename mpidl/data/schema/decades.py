@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
+
 import numpy as np
 
 MANY_DECADES = 3.0
 MAX_GRID_DECADES = 15
 MIN_VALUES = 30
 MAX_ROUND_OFF = 1e-6  # relative to the largest magnitude
+TINY = 1e-9  # larger round-off must be that small beside the median
+ABSENT = 1e-18  # relative to the other fractions of a mixture
 ROUND_OFF_MARGIN = 100
 
 
@@ -23,7 +28,27 @@ def find_round_off(values: np.ndarray) -> float:
     """
     known = values[np.isfinite(values)]
     small, large = sorted((float(known.max(initial=0)), -float(known.min(initial=0))))
+    if small > TINY:  # beside a diverged run, ordinary values would look like round-off
+        large = float(np.median(abs(known)))
     return ROUND_OFF_MARGIN * small if small < MAX_ROUND_OFF * large else 0.0
+
+
+def name_family(name: str) -> str:
+    """Return the part of a name that related columns share, such as "Y" for "Y_OH"."""
+    return re.split(r"[\W_]", name)[0]
+
+
+def list_absent(peaks: Mapping[str, float]) -> list[str]:
+    """Return the columns that are only the round-off of their family, as an absent species is.
+
+    Args:
+        peaks: The largest magnitude of each column.
+    """
+    largest: dict[str, float] = {}
+    for name, peak in peaks.items():
+        largest[name_family(name)] = max(peak, largest.get(name_family(name), 0))
+    # The members of a family of fractions are at most 1; others may have different units.
+    return [n for n, peak in peaks.items() if peak < ABSENT * largest[name_family(n)] <= ABSENT]
 
 
 def count_decades(values: np.ndarray, *, is_grid: bool) -> float:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from typing import Literal
 
 import numpy as np
 
+from mpidl.data.schema.decades import name_family
 from mpidl.task.log_scale import Doubles
 
 NATURAL_BOUNDS = (0.0, 1.0)
@@ -89,7 +89,7 @@ def find_sums(names: Sequence[str], rows: Doubles) -> list[SumCandidate]:
     # Conserved elements add further linear relations, which can hide a group, so names come first.
     families = defaultdict(list)
     for channel, name in enumerate(names):
-        families[re.split(r"[\W_]", name)[0]].append(channel)
+        families[name_family(name)].append(channel)
     for channels in families.values():
         if candidate := _test_sum(rows, channels):
             sums.append(candidate)

@@ -8,7 +8,13 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from mpidl.data.schema.decades import MANY_DECADES, count_decades, find_common_sign, find_round_off
+from mpidl.data.schema.decades import (
+    MANY_DECADES,
+    count_decades,
+    find_common_sign,
+    find_round_off,
+    list_absent,
+)
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.storage.mixture import Mixture
@@ -76,6 +82,8 @@ def _find_wide(
     """Return the variables that spread over many decades."""
     grids = {name for channels in listed if channels.is_grid for name in channels.names}
     decades = {name: count_decades(values[name], is_grid=name in grids) for name in values}
+    peaks = {name: float(abs(column).max(initial=0)) for name, column in values.items()}
+    decades |= dict.fromkeys(list_absent(peaks), 0.0)
     targets = {n for each in listed if each.field in task.spec.target.fields for n in each.names}
     has_wide_target = any(decades[name] >= MANY_DECADES for name in targets)
     wide = []

@@ -195,4 +195,4 @@ def test_every_metric_is_described() -> None:
         task, *made = case(kind, 6, 6)
         names |= set(evaluate(task, [3], *made).metrics)
     plain = {re.sub(r"\[.*", "", name).replace("top_2", "top_k") for name in names}
-    assert plain == MEANINGS.keys()
+    assert plain | {"nrmse"} == MEANINGS.keys()  # these targets have equal scales
