@@ -8,6 +8,7 @@ from typing import cast
 import numpy as np
 
 from mpidl.comm.transport import array_module
+from mpidl.data.schema.decades import NEGLIGIBLE
 from mpidl.errors import DataError
 from mpidl.task.limits import LIMITS, TargetLimits
 from mpidl.task.log_scale import Doubles
@@ -33,8 +34,9 @@ def count_beyond(limits: TargetLimits, rows: np.ndarray, spreads: Doubles) -> Do
     """
     xp = array_module(rows)
     lower, upper = limits.bounds
-    lower = lower - ROUND_OFF * (spreads + abs(lower) / 10)
-    upper = upper + ROUND_OFF * (spreads + abs(upper) / 10)
+    slack = np.where(lower == upper, NEGLIGIBLE, 0) + ROUND_OFF * spreads
+    lower = lower - slack - ROUND_OFF * abs(lower) / 10
+    upper = upper + slack + ROUND_OFF * abs(upper) / 10
     is_beyond = (rows < xp.asarray(lower)) | (rows > xp.asarray(upper))
     masks = [[mask.reshape(-1, len(limits.lower)) for mask in (is_beyond, ~xp.isnan(rows))]]
     for group in limits.sums:

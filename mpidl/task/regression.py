@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.transport import array_module
 from mpidl.data.schema.axes import channel_shape
+from mpidl.data.schema.decades import NEGLIGIBLE
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
@@ -215,7 +216,18 @@ class Regression(Task):
         return self._by_channel([field.without_log().std for field in self.spec.target.fields])
 
     def _stored_targets(self, arrays: Arrays) -> NDArray[Any]:
-        return self._join_labels(arrays, on_log_scale=True)
+        labels = self._join_labels(arrays, on_log_scale=True)
+        if len(self._absent_channels):  # scaled to unit variance, round-off would be pure noise
+            is_round_off = self._absent_channels & (abs(labels) <= NEGLIGIBLE)
+            labels = np.where(is_round_off, labels.dtype.type(0), labels)
+        return labels
+
+    @cached_property
+    def _absent_channels(self) -> NDArray[np.bool_]:
+        """Which channels `task.limits` fixes at 0; empty if there are none."""
+        limits = self.spec.target.limits
+        is_absent = np.all(np.equal(limits.bounds, 0), axis=0) if limits else np.zeros(0, bool)
+        return np.asarray(is_absent if is_absent.any() else is_absent[:0])
 
     def _join_labels(self, arrays: Arrays, *, on_log_scale: bool) -> NDArray[Any]:
         """Return the labels of a batch as (n, *shape), if possible as a view."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -21,6 +21,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.config import Config
 from mpidl.config.suggest.exact import RecipeTrial, TrialChoices
 from mpidl.config.transforms import settle_transforms
+from mpidl.data.schema.decades import is_only_round_off
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import list_indices
 from mpidl.data.storage.mixture import Mixture
@@ -34,7 +35,7 @@ from mpidl.modeling.fields.channels import name_target_channels
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.transforms.automatic import choose_transforms
 from mpidl.modeling.transforms.fit import fit_transforms
-from mpidl.modeling.transforms.log import fit_logs, list_logs
+from mpidl.modeling.transforms.log import fit_logs, list_logs, read_variables
 from mpidl.modeling.transforms.skip import UNFITTED_DENSE_PATH, list_rows, measure_spread
 from mpidl.nn import Model
 from mpidl.nn.losses.builtin import MSELoss
@@ -42,7 +43,7 @@ from mpidl.optim.schedules import LearningRate
 from mpidl.storage import current_operation
 from mpidl.task import AUTO, Task
 from mpidl.task.regression import Regression
-from mpidl.train.scale_trial import find_log_fault
+from mpidl.train.scale_trial import fills_decades, find_log_fault
 from mpidl.train.step.passes import MicroBatchRunner
 
 MIN_ROWS, MAX_ROWS = 50, 5_000
@@ -58,6 +59,7 @@ WIN = 0.85  # ratio of the errors
 # shows nothing if both errors are large, as when an outlier has spoiled the fits.
 MAX_ERROR, MAX_ERROR_OF_WIN, MAX_ERROR_OF_CLEAR_WIN = 0.01, 0.1, 0.5
 MAX_LINEAR_SHARE = 0.3  # of a linear model's error; without a win, more shows only the noise
+INPUT_GAIN = 0.8  # ratio of the errors below which inputs lose their logarithm
 UNLEARNED = 0.8  # error of a target that tells nothing about the recipes, as pure round-off does
 
 
@@ -159,30 +161,52 @@ def _choose_scales(
     if config.data.log != AUTO:
         return TrialChoices(), by_log
     task = choose_task(training.manifest, config)
+    assert isinstance(task, Regression)
     wide = list_logs(task, training.manifest, fit_logs(task, training, {}))
     targets = [name for name in wide if name in by_log.names]
-    if not targets:
+    values = read_variables(task, training)
+    tails = [
+        n for n in wide if n not in name_target_channels(task) and not fills_decades(values[n])
+    ]
+    if not (targets or tails):
         return TrialChoices(), by_log
-    inputs = [name for name in wide if name not in targets]
-    by_linear = _train_briefly(_with_log(config, inputs), training, sample)
-    faults = {}
-    for name in targets:
-        outputs = by_log.names == name
-        is_known = outputs & ~np.isnan(by_log.true)
-        true = by_linear.true[is_known]
-        if true.any():
-            predicted = by_log.predicted[is_known], by_linear.predicted[is_known]
-            log_error = math.sqrt(by_log.find_error(outputs).mean())
-            faults[name] = find_log_fault(true, *predicted, log_error)
+
+    def train_without(linear: Collection[str]) -> _HeldOut:
+        names = [name for name in wide if name not in linear]
+        return _train_briefly(_with_log(config, names), training, sample)
+
+    by_linear = train_without([*targets, *tails])
+    faults = {name: _find_fault(name, by_log, by_linear) for name in targets}
     faults = {name: fault for name, fault in faults.items() if fault}
+    is_all_linear = len(faults) == len(targets)
+    result = by_log
+    if faults:
+        result = by_linear if is_all_linear and not tails else train_without(faults)
+    # A logarithmic target often follows the tail of an input, so only linear ones can do without.
+    outputs = result.is_learned | by_linear.is_learned
+    if tails and is_all_linear and outputs.any():
+        before, after = (each.find_error(outputs).mean() for each in (result, by_linear))
+        if after < INPUT_GAIN**2 * before:
+            faults |= dict.fromkeys(tails, "the model would be less precise")
+            result = by_linear
     if not faults:
         return TrialChoices(), by_log
     is_secret = bool(current_operation().encrypted_inputs)  # the configuration is never encrypted
     kept = tuple(wide[name] if is_secret else name for name in wide if name not in faults)
-    choices = TrialChoices(log=kept, faults={} if is_secret else faults)
-    if len(faults) == len(targets):
-        return choices, by_linear
-    return choices, _train_briefly(_with_log(config, kept), training, sample)
+    return TrialChoices(log=kept, faults={} if is_secret else faults), result
+
+
+def _find_fault(name: str, by_log: _HeldOut, by_linear: _HeldOut) -> str:
+    """Return how the logarithm harms a target, or ""."""
+    outputs = by_log.names == name
+    is_known = outputs & ~np.isnan(by_log.true)
+    true = by_linear.true[is_known]
+    if not true.any():
+        return ""
+    log_error = math.sqrt(by_log.find_error(outputs).mean())
+    return find_log_fault(
+        true, by_log.predicted[is_known], by_linear.predicted[is_known], log_error
+    )
 
 
 def _with_log(config: Config, names: Sequence[str]) -> Config:
@@ -224,7 +248,9 @@ def _train_briefly(config: Config, training: Mixture, sample: _Sample) -> _HeldO
     assert isinstance(task, Regression)
     x, labels = list_rows(task, sample.arrays)
     outputs = np.random.default_rng(0).permutation(labels.shape[1])[:MAX_OUTPUTS]
-    y = labels[:, outputs]
+    stored = task._join_labels(sample.arrays, on_log_scale=False).reshape(labels.shape)
+    # The run's automatic limits remove pure round-off too.
+    y = labels[:, outputs] * [not is_only_round_off(column) for column in stored[:, outputs].T]
     held_out, fitted = np.flatnonzero(sample.is_held_out), np.flatnonzero(~sample.is_held_out)
     deviations = np.ma.masked_invalid(y[held_out]).anom(axis=0).filled(0)
 

@@ -15,7 +15,7 @@ MAX_TOP_FRACTION = 0.25  # of the values that may lie in the top decade
 MIN_UPPER_SPAN = 0.4  # of the decades that must lie above the median; evenly filled ones have 0.5
 
 
-def _fills_decades(values: Doubles) -> bool:
+def fills_decades(values: Doubles) -> bool:
     """Return whether each decade matters, unlike in a quantity that only has a tail toward 0."""
     sizes = abs(values[abs(values) > find_round_off(values)])
     low, middle, high, top = np.quantile(np.log10(sizes), (0.1, 0.5, 0.9, 0.99))
@@ -41,6 +41,6 @@ def find_log_fault(true: Doubles, by_log: Doubles, by_linear: Doubles, log_error
     if len(ratios) and min(ratios.mean(), abs(true).sum() / abs(by_log).sum()) > MAX_BIAS:
         return "its total would be too small"
     error, linear_error = (np.sqrt(np.mean((each - true) ** 2)) for each in (by_log, by_linear))
-    if _fills_decades(true) or error <= max(MAX_LOSS * linear_error, PRECISE * true.std()):
+    if fills_decades(true) or error <= max(MAX_LOSS * linear_error, PRECISE * true.std()):
         return ""
     return "its large values would be less precise"

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.decades import MANY_DECADES, count_decades, list_absent
+from mpidl.data.schema.decades import MANY_DECADES, count_decades, is_only_round_off
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field, has_overflowed, is_cut
 from mpidl.data.schema.manifest import NAME
@@ -165,17 +165,15 @@ def _measure(reader: Reader, name: str, samples: Indices) -> _Measures:
 
 def _find_outliers(field: Field, measures: _Measures, decades: Exact) -> NDArray[np.bool_]:
     """Return a mask (samples, channels), given the decades that each channel spreads over."""
-    sizes, usual, peaks, _ = measures
+    sizes, usual, peaks, values = measures
     # On a logarithmic scale, an outlier is twice the usual range above the others.
     ratios = np.where(decades >= MANY_DECADES, 100 ** decades.clip(max=50), MAX_SIZE_RATIO)
     usual_peaks = np.quantile(peaks, 0.75, axis=0, method="lower")
     if field.units and not field.columns:  # levels of one variable, of which some are nearly 0
         usual_peaks = usual_peaks.max()
     is_outlier = ((sizes > ratios * usual) & (peaks > usual_peaks)) | (peaks >= HUGE)
-    if len(field.columns) == peaks.shape[1]:
-        absent = list_absent(dict(zip(field.columns, peaks.max(axis=0), strict=True)))
-        is_outlier &= ~np.isin(field.columns, absent)
-    return np.asarray(is_outlier)
+    is_absent = np.array([is_only_round_off(channel) for channel in values.T])
+    return np.asarray(is_outlier & ~is_absent)
 
 
 def _is_heavy_tail(ratios: Exact, numbers: Indices) -> bool:

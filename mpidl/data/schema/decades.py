@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
-
 import numpy as np
 
 MANY_DECADES = 3.0
@@ -12,7 +9,7 @@ MAX_GRID_DECADES = 15
 MIN_VALUES = 30
 MAX_ROUND_OFF = 1e-6  # relative to the largest magnitude
 TINY = 1e-9  # larger round-off must be that small beside the median
-ABSENT = 1e-18  # relative to the other fractions of a mixture
+NEGLIGIBLE = 1e-15
 ROUND_OFF_MARGIN = 100
 
 
@@ -33,22 +30,15 @@ def find_round_off(values: np.ndarray) -> float:
     return ROUND_OFF_MARGIN * small if small < MAX_ROUND_OFF * large else 0.0
 
 
-def name_family(name: str) -> str:
-    """Return the part of a name that related columns share, such as "Y" for "Y_OH"."""
-    return re.split(r"[\W_]", name)[0]
+def is_only_round_off(values: np.ndarray) -> bool:
+    """Return whether a quantity is 0 except for round-off, as an absent species is.
 
-
-def list_absent(peaks: Mapping[str, float]) -> list[str]:
-    """Return the columns that are only the round-off of their family, as an absent species is.
-
-    Args:
-        peaks: The largest magnitude of each column.
+    Its tiny values then have both signs, and more decades than a float64 difference can resolve.
     """
-    largest: dict[str, float] = {}
-    for name, peak in peaks.items():
-        largest[name_family(name)] = max(peak, largest.get(name_family(name), 0))
-    # The members of a family of fractions are at most 1; others may have different units.
-    return [n for n, peak in peaks.items() if peak < ABSENT * largest[name_family(n)] <= ABSENT]
+    known = values[np.isfinite(values) & (values != 0)].astype(np.float64)
+    if len(known) < MIN_VALUES or abs(known).max() > NEGLIGIBLE or find_common_sign(known):
+        return False
+    return bool(np.quantile(abs(known), 0.1) < NEGLIGIBLE * abs(known).max())
 
 
 def count_decades(values: np.ndarray, *, is_grid: bool) -> float:
@@ -64,7 +54,7 @@ def count_decades(values: np.ndarray, *, is_grid: bool) -> float:
     """
     sizes = abs(values[np.isfinite(values)].astype(np.float64))
     sizes = sizes[sizes > find_round_off(values)]
-    if len(sizes) < MIN_VALUES:
+    if len(sizes) < MIN_VALUES or is_only_round_off(values):
         return 0.0
     steps = np.diff(np.log10(np.quantile(sizes, (0.1, 0.3, 0.5, 0.7, 0.9), method="nearest")))
     if is_grid and (steps.sum() > MAX_GRID_DECADES or not find_common_sign(values)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -9,7 +10,7 @@ from typing import Literal
 
 import numpy as np
 
-from mpidl.data.schema.decades import name_family
+from mpidl.data.schema.decades import NEGLIGIBLE, is_only_round_off
 from mpidl.task.log_scale import Doubles
 
 NATURAL_BOUNDS = (0.0, 1.0)
@@ -62,6 +63,10 @@ def find_bounds(name: str, values: Doubles) -> Iterator[BoundCandidate]:
     values = values[np.isfinite(values)]
     if len(values) < MIN_ROWS:
         return
+    if is_only_round_off(values):
+        yield BoundCandidate(name, "min", 0.0, NEGLIGIBLE, is_pressed=True)
+        yield BoundCandidate(name, "max", 0.0, NEGLIGIBLE, is_pressed=True)
+        return
     width = float(np.ptp(values))
     sides: dict[Literal["min", "max"], Sequence[float]] = {
         "min": NATURAL_BOUNDS[::-1],
@@ -89,7 +94,7 @@ def find_sums(names: Sequence[str], rows: Doubles) -> list[SumCandidate]:
     # Conserved elements add further linear relations, which can hide a group, so names come first.
     families = defaultdict(list)
     for channel, name in enumerate(names):
-        families[name_family(name)].append(channel)
+        families[re.sub(r"[\W_][^_]*$", "", name)].append(channel)
     for channels in families.values():
         if candidate := _test_sum(rows, channels):
             sums.append(candidate)

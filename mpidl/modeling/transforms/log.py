@@ -13,7 +13,6 @@ from mpidl.data.schema.decades import (
     count_decades,
     find_common_sign,
     find_round_off,
-    list_absent,
 )
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
@@ -72,6 +71,11 @@ def _read_values(listed: Sequence[Channels], training: Reader | Mixture) -> dict
     return {variable: np.concatenate(columns) for variable, columns in parts.items()}
 
 
+def read_variables(task: Task, training: Reader | Mixture) -> dict[str, np.ndarray]:
+    """Return a sample of the values of each variable that `data.log` can name."""
+    return _read_values(_list_channels(task, training.manifest), training)
+
+
 def _find_sign(values: np.ndarray) -> int:
     return find_common_sign(values[abs(values) > find_round_off(values)])
 
@@ -82,8 +86,6 @@ def _find_wide(
     """Return the variables that spread over many decades."""
     grids = {name for channels in listed if channels.is_grid for name in channels.names}
     decades = {name: count_decades(values[name], is_grid=name in grids) for name in values}
-    peaks = {name: float(abs(column).max(initial=0)) for name, column in values.items()}
-    decades |= dict.fromkeys(list_absent(peaks), 0.0)
     targets = {n for each in listed if each.field in task.spec.target.fields for n in each.names}
     has_wide_target = any(decades[name] >= MANY_DECADES for name in targets)
     wide = []

@@ -63,11 +63,16 @@ def test_init_and_fit_choose_the_scale_of_each_target(monkeypatch):
     assert not mpidl.load("run").predictor.spec.target.fields[0].log
 
 
-def test_an_absent_species_gets_no_logarithm_and_no_warning(rng, capsys):
+def test_the_round_off_of_an_absent_species_is_not_learned(rng, capsys):
     x = rng.uniform(0, 1, 300)
-    argon = np.where(x > 0.97, 1e-25, 10 ** rng.uniform(-37, -32, 300))
-    pd.DataFrame({"x": x, "Y_O2": x / 5, "Y_AR": argon}).to_csv("a.csv", index=False)
+    argon = np.where(x > 0.97, 1e-21, rng.normal(size=300) * 10 ** rng.uniform(-44, -30, 300))
+    table = pd.DataFrame({"x": x, "Y_O2": x / 5, "Y_AR": argon})
+    table.to_csv("a.csv", index=False)
     command("shard a.csv --label Y_O2 --label Y_AR --out data")
     command("init data --model mlp")
     assert "log" not in tomllib.loads(Path("run.toml").read_text())["data"]
     assert "warning" not in capsys.readouterr().err
+    command("train run.toml --set train.steps=1 --set train.output=run")
+    run = mpidl.load("run")
+    assert not run.predict(table[["x"]])[:, 1].any()
+    assert run.evaluate(table, ["Y_O2", "Y_AR"])["rmse[Y_AR]"] == 0
