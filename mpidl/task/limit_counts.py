@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import cast
 
 import numpy as np
 
-from mpidl.backend import Array
 from mpidl.comm.transport import array_module
+from mpidl.data.schema.decades import NEGLIGIBLE
 from mpidl.errors import DataError
 from mpidl.task.limits import LIMITS, TargetLimits
 from mpidl.task.log_scale import Doubles
@@ -21,7 +22,7 @@ MAX_NAMED = 8
 Counts = Mapping[str, Mapping[str, int]]  # "beyond" and "labels", by the description of a limit
 
 
-def count_beyond(limits: TargetLimits, rows: Array, spreads: Doubles) -> Doubles:
+def count_beyond(limits: TargetLimits, rows: np.ndarray, spreads: Doubles) -> Doubles:
     """Return how many labels are beyond each limit, and how many are known.
 
     Args:
@@ -33,8 +34,9 @@ def count_beyond(limits: TargetLimits, rows: Array, spreads: Doubles) -> Doubles
     """
     xp = array_module(rows)
     lower, upper = limits.bounds
-    lower = lower - ROUND_OFF * (spreads + abs(lower) / 10)
-    upper = upper + ROUND_OFF * (spreads + abs(upper) / 10)
+    slack = np.where(lower == upper, NEGLIGIBLE, 0) + ROUND_OFF * spreads
+    lower = lower - slack - ROUND_OFF * abs(lower) / 10
+    upper = upper + slack + ROUND_OFF * abs(upper) / 10
     is_beyond = (rows < xp.asarray(lower)) | (rows > xp.asarray(upper))
     masks = [[mask.reshape(-1, len(limits.lower)) for mask in (is_beyond, ~xp.isnan(rows))]]
     for group in limits.sums:
@@ -57,7 +59,7 @@ class LabelsBeyondLimits(Metric):
 
     def add(self, sums: Sums, scored: Scored) -> None:
         for block in scored._blocks():
-            rows = block.targets.reshape(-1, len(self._spreads))
+            rows = cast(np.ndarray, block.targets).reshape(-1, len(self._spreads))
             sums += count_beyond(self._limits, rows, self._spreads).ravel()
 
     def values(self, sums: Sums) -> dict[str, float]:
