@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from mpidl.data import Field, Reader, Shard
 from mpidl.data.schema.manifest import load_manifest, new_manifest, save_manifest
 from mpidl.data.storage.hdf5 import h5py, stored_dtype
+from mpidl.storage import content_sha256
 
 DTYPES = ["?", "u1", "i1", "i2", "u2", "i4", "u4", "i8", "u8", "f2", "f4", "f8"]
 
@@ -90,5 +91,8 @@ def open_in_place(path, *, is_sample=False):
 def drop_block_checksums(folder):
     """Rewrite a manifest as 0.5.0 wrote it, with only a checksum for each whole shard."""
     manifest = load_manifest(folder)
-    shards = tuple(replace(shard, index=UNSET) for shard in manifest.shards)
+    shards = tuple(
+        replace(shard, sha256=content_sha256(folder / shard.file), index=UNSET)
+        for shard in manifest.shards
+    )
     save_manifest(folder, replace(manifest, version=5, shards=shards))
