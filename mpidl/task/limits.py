@@ -43,12 +43,14 @@ class FixedSum(msgspec.Struct, frozen=True):
     Attributes:
         variance: Positive, for each of `channels`.
         growth: 0 unless the channel has a logarithmic scale.
+        reach: No member gets a larger magnitude, which would overflow or swamp the others.
     """
 
     channels: tuple[int, ...]
     total: float
     variance: tuple[float, ...]
     growth: tuple[float, ...]
+    reach: float = 1e30
 
 
 class TargetLimits(msgspec.Struct, frozen=True):
@@ -115,10 +117,10 @@ class TargetLimits(msgspec.Struct, frozen=True):
         has_room = inner_lower <= inner_upper
         lower = np.where(has_room, inner_lower, lower)
         upper = np.where(has_room, inner_upper, upper)
-        # The bounds that a sum implies keep its terms finite, however far a network extrapolates.
+        # These bounds keep the terms of a sum moderate, however far a network extrapolates.
         for group in self.sums:
             members = list(group.channels)
-            lows, highs = lower[members], upper[members]
+            lows, highs = np.clip([[-group.reach], [group.reach]], lower[members], upper[members])
             for index, channel in enumerate(members):
                 lower[channel] = max(lows[index], group.total - np.delete(highs, index).sum())
                 upper[channel] = min(highs[index], group.total - np.delete(lows, index).sum())

@@ -92,8 +92,7 @@ def _convert_sum(
     needed = node("Sub", [zero, node("Mul", [excess, sign])])
     room = node("Where", [falls, node("Sub", [terms, low]), node("Sub", [high, terms])])
     size, infinite = zero, graph.typed_constant(np.inf, np.float64)
-    bounded = np.count_nonzero(np.isfinite(lower) | np.isfinite(upper))
-    for _ in range(min(bounded + 1, len(lower))):
+    for _ in group.channels:
         is_free = node("Greater", [room, node("Mul", [weights, size])])
         free_weight = node("MatMul", [node("Where", [is_free, weights, zero]), ones])
         used = node("MatMul", [node("Where", [is_free, zero, room]), ones])

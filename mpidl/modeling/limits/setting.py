@@ -30,6 +30,7 @@ from mpidl.usercode.code import is_code
 SURVEY_VALUES = 1 << 21
 MAX_CHECKED_VALUES = 1 << 28  # of all labels, which each job reads once before it trains
 MIN_VARIANCE = 1e-30  # relative to the largest of a sum, so that it stays positive in float32
+MAX_EXTRAPOLATION = 1e5  # of the terms of a sum, relative to their usual magnitudes
 MAX_NAMED = 8
 
 
@@ -255,4 +256,8 @@ def _weigh_sum(task: Regression, channels: tuple[int, ...], total: float) -> Fix
     variance = np.where(is_log, growth * np.square(widths), np.square(spreads))
     unit = max(variance.max(), (growth * np.square(task._label_spreads[members])).max())
     variance = np.maximum(variance / unit, MIN_VARIANCE)
-    return FixedSum(channels, total, tuple(variance.tolist()), tuple((growth / unit).tolist()))
+    linear = [label.without_log() for label in task.spec.target.fields]
+    sizes = abs(task._by_channel([label.center or label.mean for label in linear]))
+    reach = MAX_EXTRAPOLATION * (abs(total) + (sizes + task._label_spreads)[members].sum())
+    weights = tuple(variance.tolist()), tuple((growth / unit).tolist())
+    return FixedSum(channels, total, *weights, float(reach))

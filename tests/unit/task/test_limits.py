@@ -70,3 +70,10 @@ def test_a_bound_survives_the_rounding_to_float32():
     projection = TargetLimits((0.7,), (1.1,)).make_projection("float32")
     low, high = projection.apply(np.array([0.0, 2.0])).astype("f4").tolist()
     assert 0.7 <= low < 0.7 + 1e-7 and 1.1 - 2e-7 < high <= 1.1
+
+
+def test_a_sum_of_unbounded_terms_holds_after_an_overflow(rng):
+    group = FixedSum((0, 1, 2), 1.0, (1.0, 1e-4, 1e-30), (0.0, 0.0, 0.1), reach=1e5)
+    projection = TargetLimits((None, None, 0), (None,) * 3, (group,)).make_projection("float64")
+    limited = projection.apply(rng.choice([-np.inf, -1e25, 0.3, 1e25, np.inf], (200, 3)))
+    np.testing.assert_allclose(limited.sum(axis=1), 1, atol=1e-9)
