@@ -18,6 +18,7 @@ from mpidl.data.prepare.growing import choice
 from mpidl.errors import OUTAGE_CODES, MpidlError, outage_code
 from mpidl.files import early_sync, outages
 from mpidl.storage import Operation
+from tests.gpu.mock_cupy import fake_cupy
 from tests.jobs.outages.injector import PLAN, arm, set_plan
 from tests.support.data.simulations import DIRECT, Simulation, read_dataset
 
@@ -26,11 +27,19 @@ def is_encrypted(seed):
     return seed % 3 == 2 and seed < DIRECT
 
 
+def to_mock_gpu(array):
+    fake_cupy.install()
+    import cupy
+
+    return cupy.asarray(array)
+
+
 def simulate(seed, root, context, **plan):
+    to_device = to_mock_gpu if seed >= DIRECT and seed % 3 == 0 else np.asarray
     set_plan(root, **plan)
     arm()
     with Operation(seal_for=["alice"] * is_encrypted(seed)):
-        Simulation(seed).run(root / "set", context)
+        Simulation(seed, to_device).run(root / "set", context)
 
 
 def list_calls():
@@ -69,8 +78,8 @@ def fail_each_call():
     for options in (
         {"overwrite": True},
         {"overwrite": True, "shared": True},
+        {"append": True, "direct": False},
         {"append": True},
-        {"append": True, "direct": True},
     ):
         replace_samples(options)
         calls = Counter(list_calls())
@@ -93,7 +102,7 @@ def replace_samples(options, **plan):
         writer.append(x=[0.0])
     set_plan(root, **plan)
     with ShardWriter(root / "set", **options) as writer:
-        if "direct" in options:
+        if options == {"append": True}:
             writer.append(x=[1.0])
             writer.append_parts(x=2.0)
         else:

@@ -11,7 +11,7 @@ from mpidl.data.prepare.growing import choice, journal, spool, store
 from mpidl.data.prepare.growing.direct import buffered, layout
 from mpidl.data.storage.hdf5 import open_file
 
-DIRECT = 1000  # the seeds from here on use direct=True, with samples of several pages
+DIRECT = 1000  # the seeds from here on have samples of several pages, which can be written directly
 
 
 def draw_boxes(rng, shape, cuts):
@@ -39,9 +39,10 @@ def read_dataset(folder):
 class Simulation:
     """Each step gives one decomposed sample, or up to three samples of single ranks."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, to_device=np.asarray):
         rng = np.random.default_rng(seed)
         self.seed = seed
+        self._to_device = to_device
         self.has_parts = seed % 2 == 0
         self.steps = int(rng.integers(8, 14))
         self.commits = {step for step in range(1, self.steps + 1) if rng.random() < 0.5} | {3}
@@ -53,9 +54,8 @@ class Simulation:
             (journal, "FRAME_BYTES", int(rng.choice([150, 1 << 20]))),
             (split_writer, "MAX_CHUNK_BYTES", int(rng.choice([60, 1 << 20]))),
         ]
-        self.is_direct = seed >= DIRECT
         self.shape = (2, 5, 6)
-        if self.is_direct:
+        if seed >= DIRECT:
             self.shape = (2, 67, 61)
             self.compression = None
             threshold = int(rng.choice([30_000, 30_000, 100_000]))  # one sample, or several
@@ -66,6 +66,7 @@ class Simulation:
                 (buffered, "STEP_BYTES", 50_000),
                 (layout, "GROUP_BYTES", threshold),
                 (layout, "HELD_BYTES", int(rng.choice([0, 1000]))),
+                (choice, "SMALL_COMMIT_BYTES", int(rng.choice([0, 60_000, 60_000, 110_000]))),
             ]
 
     @contextmanager
@@ -91,7 +92,7 @@ class Simulation:
     def run(self, folder, context, after_step=lambda step: None, **changes):
         rng = np.random.default_rng(self.seed)
         options = {"comm": context, "append": True, "compression": self.compression}
-        options |= {"direct": self.is_direct, **changes}
+        options |= changes
         with self.small_limits(), ShardWriter(folder, **options) as writer:
             writer.describe(axes={"u": ("variable", "y", "x")}, others="number")
             saved = next(iter(writer.resume(all_ranks=True)), {})  # all ranks share the generator
@@ -106,15 +107,14 @@ class Simulation:
         rng = np.random.default_rng([self.seed, step])
         if not self.has_parts:
             is_local = rng.integers(context.size, size=len(batch["u"])) == context.rank
-            writer.append({name: array[is_local] for name, array in batch.items()})
+            writer.append({n: self._to_device(array[is_local]) for n, array in batch.items()})
             return
         sample = {name: array[0] for name, array in batch.items()}
         boxes = [
             b for b in draw_boxes(rng, self.shape, 5) if rng.integers(context.size) == context.rank
         ]
-        writer.append_parts(
-            sample, u=[FieldPart(sample["u"][box], box, self.shape) for box in boxes]
-        )
+        parts = [FieldPart(self._to_device(sample["u"][box]), box, self.shape) for box in boxes]
+        writer.append_parts(sample, u=parts)
 
     def expect(self, steps):
         rng = np.random.default_rng(self.seed)
