@@ -14,7 +14,7 @@ from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import MpidlError
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
-from mpidl.inference.chain.graph import Graph, Matmul, NotDenseError, Scaling
+from mpidl.inference.chain.graph import DenseGraph, Matmul, NotDenseError, Scaling
 from mpidl.inference.chain.layers import build_graph, has_live_chain
 from mpidl.inference.derivatives import choose_block
 from mpidl.modeling.units import UnitConverter
@@ -206,7 +206,7 @@ def _list_settings(units: UnitConverter, chain: DenseChain) -> dict[str, float |
     }
 
 
-def _encode_steps(graph: Graph, dtype: np.dtype[np.generic]) -> tuple[tuple[object, ...], ...]:
+def _encode_steps(graph: DenseGraph, dtype: np.dtype[np.generic]) -> tuple[tuple[object, ...], ...]:
     """Return the members of each struct `step`: kind, weight, bias, code, low, high and leak."""
     operations = [step.operation for step in graph.steps[1:]]
     if not (graph.is_chain() and any(isinstance(each, Matmul) for each in operations)):

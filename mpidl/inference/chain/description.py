@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from mpidl.data.schema.field import is_cut
-from mpidl.inference.chain.graph import Floats, Graph, NotDenseError
+from mpidl.inference.chain.graph import DenseGraph, Floats, NotDenseError
 from mpidl.modeling.inputs import Scale
 from mpidl.modeling.units import UnitConverter
 from mpidl.nn.layers.skip_path import SkipArrays
@@ -112,7 +112,7 @@ class DenseChain:
     is_table: bool
     is_limited: bool
     skip: SkipArrays | None
-    graph: Graph
+    graph: DenseGraph
     outputs: ChainOutputs
     limits: ChainLimits | None
     result: Literal["values", "softmax", "sigmoid"]
@@ -156,7 +156,7 @@ def check_chain_task(units: UnitConverter) -> None:
         raise NotDenseError("it takes integer ids")
 
 
-def describe_chain(units: UnitConverter, graph: Graph, dtype: str = "float64") -> DenseChain:
+def describe_chain(units: UnitConverter, graph: DenseGraph, dtype: str = "float64") -> DenseChain:
     """Describe a model that has passed `check_chain_task`, given the graph of its network.
 
     Args:

@@ -28,7 +28,7 @@ class NotDenseError(Exception):
     """The model has no graph, or is too large for its use. The message gives the reason."""
 
 
-class Features(NamedTuple):
+class InputFeatures(NamedTuple):
     """The first step, whose results are the inputs of the network."""
 
 
@@ -83,7 +83,7 @@ class RowSoftmax(NamedTuple):
 
 
 Operation: TypeAlias = (
-    Features
+    InputFeatures
     | Fixed
     | Matmul
     | Scaling
@@ -96,7 +96,7 @@ Operation: TypeAlias = (
 )
 
 
-class Step(NamedTuple):
+class GraphStep(NamedTuple):
     """An operation on the results of earlier steps.
 
     Attributes:
@@ -114,7 +114,7 @@ def is_constant(x: Operand) -> bool:
     return x.dtype.kind == "f"
 
 
-class Graph:
+class DenseGraph:
     """The steps of a network in their order. The methods add steps, and return their results.
 
     Attributes:
@@ -123,10 +123,10 @@ class Graph:
     """
 
     def __init__(self, features: int) -> None:
-        self.steps: list[Step] = []
+        self.steps: list[GraphStep] = []
         self.size = 0
         self._starts: list[int] = []
-        self.features = self.outputs = self._append(Features(), (), (1, features))[0]
+        self.features = self.outputs = self._append(InputFeatures(), (), (1, features))[0]
 
     def _append(self, operation: Operation, operands: Sequence[Ids], shape: Sequence[int]) -> Ids:
         if self.size + math.prod(shape) > MAX_VALUES:
@@ -134,7 +134,7 @@ class Graph:
         results = np.arange(self.size, self.size + math.prod(shape)).reshape(shape)
         self._starts.append(self.size)
         self.size += results.size
-        self.steps.append(Step(operation, tuple(operands), results))
+        self.steps.append(GraphStep(operation, tuple(operands), results))
         return results
 
     # --- reading ---
@@ -142,12 +142,12 @@ class Graph:
         """Return the index of the step that computes each id."""
         return np.asarray(np.searchsorted(self._starts, ids, "right") - 1)
 
-    def find_source(self, ids: Ids) -> Step | None:
+    def find_source(self, ids: Ids) -> GraphStep | None:
         """Return the step that computes all these ids, if there is one."""
         first, last = self.locate(np.array([ids.min(), ids.max()]))
         return self.steps[first] if first == last else None
 
-    def list_needed_steps(self) -> list[Step]:
+    def list_needed_steps(self) -> list[GraphStep]:
         """Return the first step, and all steps on which the outputs depend."""
         is_needed = np.zeros(len(self.steps), bool)
         is_needed[0] = is_needed[self.locate(self.outputs)] = True

@@ -12,8 +12,8 @@ import numpy as np
 from mpidl import nn
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.inference.chain.graph import (
+    DenseGraph,
     Floats,
-    Graph,
     Matmul,
     NotDenseError,
     Operand,
@@ -22,9 +22,9 @@ from mpidl.inference.chain.graph import (
 )
 
 
-def build_graph(model: nn.Model) -> Graph:
+def build_graph(model: nn.Model) -> DenseGraph:
     """Return the graph of a model's inference pass. Weights are views of its parameters."""
-    graph = Graph(math.prod(model.input_shape))
+    graph = DenseGraph(math.prod(model.input_shape))
     outputs = _convert_all(graph, model.layers, graph.features.reshape(model.input_shape))
     if outputs.size != math.prod(model.output_shape):
         raise NotDenseError("its layers do not give the shape of its outputs")
@@ -54,13 +54,13 @@ def _is_activation(layer: nn.Layer) -> bool:
     return type(layer) in kinds and layer.fusable_function is not None
 
 
-def _convert_all(graph: Graph, layers: Iterable[nn.Layer], x: Operand) -> Operand:
+def _convert_all(graph: DenseGraph, layers: Iterable[nn.Layer], x: Operand) -> Operand:
     for layer in layers:
         x = _convert(graph, layer, x)
     return x
 
 
-def _convert(graph: Graph, layer: nn.Layer, x: Operand) -> Operand:
+def _convert(graph: DenseGraph, layer: nn.Layer, x: Operand) -> Operand:
     if _is_activation(layer) and (function := layer.fusable_function):
         return graph.map(function, x)
     if (converter := _CONVERTERS.get(type(layer))) is None:
@@ -73,11 +73,11 @@ def _read(layer: nn.Layer, name: str) -> Floats:
     return np.asarray(layer.parameters.value(f"{layer.name}.{name}"))
 
 
-def _reshape(graph: Graph, layer: nn.Layer, x: Operand) -> Operand:
+def _reshape(graph: DenseGraph, layer: nn.Layer, x: Operand) -> Operand:
     return x.reshape(layer.output_shape(x.shape))
 
 
-def _dense(graph: Graph, layer: nn.Dense, x: Operand) -> Operand:
+def _dense(graph: DenseGraph, layer: nn.Dense, x: Operand) -> Operand:
     if layer.tied is not None:
         raise NotDenseError(f"the layer {layer.name} shares its weights with an embedding")
     weight = _read(layer, "weight")
@@ -88,24 +88,24 @@ def _dense(graph: Graph, layer: nn.Dense, x: Operand) -> Operand:
     return graph.map(Nonlinearity(layer.activation), y) if layer.activation else y
 
 
-def _batch_norm(graph: Graph, layer: nn.BatchNorm, x: Operand) -> Operand:
+def _batch_norm(graph: DenseGraph, layer: nn.BatchNorm, x: Operand) -> Operand:
     names = "weight", "bias", "running_mean", "running_var"
     gain, shift, mean, variance = (_read(layer, name).astype(np.float64) for name in names)
     factor = gain / np.sqrt(variance + layer.eps)
     return graph.scale(x, factor, shift - mean * factor)
 
 
-def _layer_norm(graph: Graph, layer: nn.LayerNorm, x: Operand) -> Operand:
+def _layer_norm(graph: DenseGraph, layer: nn.LayerNorm, x: Operand) -> Operand:
     y = graph.map_rows(Standardization(layer.eps, layer.center), x)
     return graph.scale(y, _read(layer, "weight"), _read(layer, "bias") if layer.center else 0.0)
 
 
-def _group_norm(graph: Graph, layer: nn.GroupNorm, x: Operand) -> Operand:
+def _group_norm(graph: DenseGraph, layer: nn.GroupNorm, x: Operand) -> Operand:
     y = graph.standardize_groups(np.moveaxis(x, -1, 0), layer.groups, layer.eps)
     return graph.scale(np.moveaxis(y, 0, -1), _read(layer, "weight"), _read(layer, "bias"))
 
 
-def _along_axis(graph: Graph, layer: nn.AlongAxis, x: Operand) -> Operand:
+def _along_axis(graph: DenseGraph, layer: nn.AlongAxis, x: Operand) -> Operand:
     matrix = np.asarray(layer.matrix, np.float64)
     if np.isin(matrix, (0, 1)).all() and (matrix.sum(axis=1) == 1).all():
         return np.asarray(x.take(matrix.argmax(axis=1), layer.axis))
@@ -113,30 +113,30 @@ def _along_axis(graph: Graph, layer: nn.AlongAxis, x: Operand) -> Operand:
     return y.swapaxes(layer.axis, -1)
 
 
-def _average(graph: Graph, layer: nn.GlobalAvgPool, x: Operand) -> Operand:
+def _average(graph: DenseGraph, layer: nn.GlobalAvgPool, x: Operand) -> Operand:
     columns = x.reshape(-1, x.shape[-1]).T
     return graph.contract(columns, np.full(columns.shape[1], 1 / columns.shape[1]))
 
 
-def _constant(graph: Graph, layer: nn.Constant, x: Operand) -> Operand:
+def _constant(graph: DenseGraph, layer: nn.Constant, x: Operand) -> Operand:
     values = _read(layer, "weight") if layer.values is None else layer.values
     return np.broadcast_to(np.asarray(values, np.float64), layer.shape)
 
 
-def _sequence(graph: Graph, layer: nn.Layer, x: Operand) -> Operand:
+def _sequence(graph: DenseGraph, layer: nn.Layer, x: Operand) -> Operand:
     return _convert_all(graph, (part for _, part in layer.children()), x)
 
 
-def _residual(graph: Graph, layer: nn.Residual, x: Operand) -> Operand:
+def _residual(graph: DenseGraph, layer: nn.Residual, x: Operand) -> Operand:
     body, *shortcut = (_convert(graph, part, x) for _, part in layer.children())
     return graph.add(body, shortcut[0] if shortcut else x)
 
 
-def _concat(graph: Graph, layer: nn.Concat, x: Operand) -> Operand:
+def _concat(graph: DenseGraph, layer: nn.Concat, x: Operand) -> Operand:
     return graph.concatenate([_convert(graph, part, x) for _, part in layer.children()])
 
 
-def _per_field(graph: Graph, layer: nn.PerField, x: Operand) -> Operand:
+def _per_field(graph: DenseGraph, layer: nn.PerField, x: Operand) -> Operand:
     shapes = layer.input_shapes(x.shape)
     fields = np.split(x, np.cumsum(list(map(math.prod, shapes)))[:-1])
     triples = zip(layer.children(), fields, shapes, strict=True)
@@ -145,7 +145,7 @@ def _per_field(graph: Graph, layer: nn.PerField, x: Operand) -> Operand:
     )
 
 
-def _layer_graph(graph: Graph, layer: nn.LayerGraph, x: Operand) -> Operand:
+def _layer_graph(graph: DenseGraph, layer: nn.LayerGraph, x: Operand) -> Operand:
     joins = {"add": graph.add, "multiply": graph.multiply, "matmul": graph.matmul}
     results = [x]
     for node, (_, part) in zip(layer.nodes, layer.children(), strict=True):
@@ -162,7 +162,7 @@ def _layer_graph(graph: Graph, layer: nn.LayerGraph, x: Operand) -> Operand:
     return results[-1]
 
 
-_CONVERTERS: dict[type[nn.Layer], Callable[[Graph, Any, Operand], Operand]] = {
+_CONVERTERS: dict[type[nn.Layer], Callable[[DenseGraph, Any, Operand], Operand]] = {
     **dict.fromkeys((nn.Dropout, nn.Flatten, nn.Identity, nn.Reshape), _reshape),
     nn.Affine: lambda graph, layer, x: graph.scale(x, layer.factor, layer.shift),
     nn.AlongAxis: _along_axis,

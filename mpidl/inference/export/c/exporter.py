@@ -13,7 +13,13 @@ from mpidl.errors import ConfigError
 from mpidl.files import partial_path, prepare_partial, publish, sync, writing
 from mpidl.files.permissions import keep_permissions
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
-from mpidl.inference.chain.graph import MAX_PARAMETERS, Graph, Matmul, NotDenseError, RowSoftmax
+from mpidl.inference.chain.graph import (
+    MAX_PARAMETERS,
+    DenseGraph,
+    Matmul,
+    NotDenseError,
+    RowSoftmax,
+)
 from mpidl.inference.chain.layers import build_graph
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.c.names import choose_prefix
@@ -119,7 +125,7 @@ def _describe(predictor: Predictor, dtype: str) -> DenseChain:
     return describe_chain(units, graph, dtype)
 
 
-def _select_outputs(graph: Graph, spec: InputSpec) -> None:
+def _select_outputs(graph: DenseGraph, spec: InputSpec) -> None:
     """Reduce the outputs of a graph to the prediction, which for a classifier is its logits."""
     packed = spec.packed
     link = packed.link if packed else None

@@ -14,7 +14,7 @@ import numpy as np
 
 from mpidl.inference.chain.graph import (
     Contraction,
-    Graph,
+    DenseGraph,
     Ids,
     Matmul,
     Operation,
@@ -28,11 +28,11 @@ class Gather(NamedTuple):
 
 
 @dataclass(eq=False)
-class Slot:
+class RowSlot:
     """A step, with the memory of its results.
 
     Attributes:
-        operands: Virtual addresses, at which no two slots overlap; see `Layout.resolve`.
+        operands: Virtual addresses, at which no two slots overlap; see `RowLayout.resolve`.
         pitch: The distance between two points.
         virtual: The virtual address of the first result.
         start: Its address in the row.
@@ -64,7 +64,7 @@ def measure_strides(addresses: Ids) -> tuple[int, int]:
     return between_rows, int(addresses[0, 1] - first) if columns > 1 else 1
 
 
-class Layout:
+class RowLayout:
     """The slots of a graph in the order of its steps. The features have the first, at address 0.
 
     Attributes:
@@ -73,9 +73,9 @@ class Layout:
         width: The length of a row.
     """
 
-    def __init__(self, graph: Graph, panel: int) -> None:
+    def __init__(self, graph: DenseGraph, panel: int) -> None:
         self.panel = panel
-        self.slots: list[Slot] = []
+        self.slots: list[RowSlot] = []
         addresses = np.empty(graph.size, np.int64)
         for operation, operands, results in graph.list_needed_steps():
             placed = [self._prepare(operation, addresses[ids]) for ids in operands]
@@ -83,7 +83,7 @@ class Layout:
         self.outputs = addresses[graph.outputs[None]]
         if not self._has_rows(self.outputs):
             self.outputs = self._gather(self.outputs)
-        self.last_readers: dict[Slot, Slot | None] = {self.slots[0]: None}
+        self.last_readers: dict[RowSlot, RowSlot | None] = {self.slots[0]: None}
         for reader in self.slots:
             for operand in reader.operands:
                 self.last_readers |= dict.fromkeys(self.find_slots(operand), reader)
@@ -94,7 +94,7 @@ class Layout:
         starts = [slot.virtual for slot in self.slots]
         return np.asarray(np.searchsorted(starts, addresses, "right") - 1)
 
-    def find_slots(self, addresses: Ids) -> list[Slot]:
+    def find_slots(self, addresses: Ids) -> list[RowSlot]:
         return [self.slots[index] for index in np.unique(self._locate(addresses))]
 
     def resolve(self, addresses: Ids) -> Ids:
@@ -108,7 +108,7 @@ class Layout:
         points, units = shape
         virtual = self.slots[-1].virtual + self.slots[-1].size if self.slots else 0
         pitch = units + -units % self.panel
-        self.slots.append(Slot(operation, operands, points, units, pitch, virtual))
+        self.slots.append(RowSlot(operation, operands, points, units, pitch, virtual))
         return self.slots[-1].results
 
     def _gather(self, addresses: Ids) -> Ids:
@@ -149,7 +149,7 @@ class Layout:
 
     def _allocate(self) -> int:
         """Give each slot the first gap that is large enough, and return the length of the row."""
-        live: list[Slot] = []
+        live: list[RowSlot] = []
         for slot in self.slots:
             for other in sorted(live, key=lambda each: each.start):
                 if slot.start + slot.size > other.start:

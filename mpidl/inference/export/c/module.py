@@ -17,7 +17,7 @@ import torch
 from numpy.lib.stride_tricks import as_strided
 from torch import Tensor
 
-from mpidl.inference.chain.graph import Graph, Ids, NotDenseError, Operand, is_constant
+from mpidl.inference.chain.graph import DenseGraph, Ids, NotDenseError, Operand, is_constant
 from mpidl.inference.export.c.operations import OPERATIONS, UnsupportedFormError
 from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.nn.fields import FieldBatch
@@ -40,7 +40,7 @@ COPIES = frozenset(
 
 def record_module(
     module: torch.nn.Module, arguments: Arguments, shape: Shape, dtype: np.dtype[np.generic]
-) -> Graph:
+) -> DenseGraph:
     """Return the graph of a module in evaluation mode.
 
     Args:
@@ -54,7 +54,7 @@ def record_module(
             copy.to(kind)  # a run may keep frozen weights in bfloat16
         run = partial(_run, copy, arguments, shape)
         x = torch.rand(watch.BATCH, math.prod(shape), dtype=kind)
-        recorder = _Recorder(Graph(x.shape[1]), kind)
+        recorder = _Recorder(DenseGraph(x.shape[1]), kind)
         sample = x[:1].clone()
         recorder.write(sample, recorder.graph.features[None])
         try:
@@ -114,7 +114,7 @@ class _Recorder(private.TorchDispatchMode):  # type: ignore[misc]
     inputs, or compute statistics for a log.
     """
 
-    def __init__(self, graph: Graph, dtype: torch.dtype) -> None:
+    def __init__(self, graph: DenseGraph, dtype: torch.dtype) -> None:
         super().__init__()
         self.graph = graph
         self._dtype = dtype

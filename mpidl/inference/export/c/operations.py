@@ -16,8 +16,8 @@ import numpy as np
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.inference.chain.graph import (
     Binary,
+    DenseGraph,
     Elementary,
-    Graph,
     Matmul,
     Operand,
     RowSoftmax,
@@ -46,19 +46,19 @@ def _to_float(value: Number) -> float:
 
 
 # --- elementwise operations ---
-def _apply(function: Nonlinearity | Elementary, graph: Graph, x: Operand) -> Operand:
+def _apply(function: Nonlinearity | Elementary, graph: DenseGraph, x: Operand) -> Operand:
     return graph.map(function, x)
 
 
-def _add(graph: Graph, a: Number, b: Number, alpha: float = 1) -> Operand:
+def _add(graph: DenseGraph, a: Number, b: Number, alpha: float = 1) -> Operand:
     return graph.add(_to_operand(a), graph.scale(_to_operand(b), alpha))
 
 
-def _multiply(graph: Graph, a: Number, b: Number) -> Operand:
+def _multiply(graph: DenseGraph, a: Number, b: Number) -> Operand:
     return graph.multiply(_to_operand(a), _to_operand(b))
 
 
-def _divide(graph: Graph, a: Number, b: Number, rounding_mode: str | None = None) -> Operand:
+def _divide(graph: DenseGraph, a: Number, b: Number, rounding_mode: str | None = None) -> Operand:
     if rounding_mode:
         raise UnsupportedFormError("with a rounding mode")
     b = _to_operand(b)
@@ -66,7 +66,7 @@ def _divide(graph: Graph, a: Number, b: Number, rounding_mode: str | None = None
     return _multiply(graph, a, inverse)
 
 
-def _power(graph: Graph, x: Number, exponent: Number) -> Operand:
+def _power(graph: DenseGraph, x: Number, exponent: Number) -> Operand:
     x = _to_operand(x)
     if is_constant(x) and (x > 0).all():
         return graph.map(Elementary("exp"), _multiply(graph, exponent, np.asarray(np.log(x))))
@@ -79,7 +79,7 @@ def _power(graph: Graph, x: Number, exponent: Number) -> Operand:
 
 
 def _clamp(
-    graph: Graph, x: Operand, low: Number | None = None, high: Number | None = None
+    graph: DenseGraph, x: Operand, low: Number | None = None, high: Number | None = None
 ) -> Operand:
     low = -math.inf if low is None else _to_float(low)
     high = math.inf if high is None else _to_float(high)
@@ -87,49 +87,49 @@ def _clamp(
 
 
 def _elu(
-    graph: Graph, x: Operand, alpha: float = 1, scale: float = 1, input_scale: float = 1
+    graph: DenseGraph, x: Operand, alpha: float = 1, scale: float = 1, input_scale: float = 1
 ) -> Operand:
     y = graph.map(Elementary("elu", float(alpha * input_scale)), graph.scale(x, input_scale))
     return graph.scale(y, scale / input_scale)
 
 
-def _softplus(graph: Graph, x: Operand, beta: float = 1, threshold: float = 20) -> Operand:
+def _softplus(graph: DenseGraph, x: Operand, beta: float = 1, threshold: float = 20) -> Operand:
     y = graph.map(Elementary("softplus", float(threshold)), graph.scale(x, beta))
     return graph.scale(y, 1 / beta)
 
 
-def _mish(graph: Graph, x: Operand) -> Operand:
+def _mish(graph: DenseGraph, x: Operand) -> Operand:
     return graph.multiply(x, graph.map(Nonlinearity("tanh"), _softplus(graph, x)))
 
 
-def _prelu(graph: Graph, x: Operand, weight: Operand) -> Operand:
+def _prelu(graph: DenseGraph, x: Operand, weight: Operand) -> Operand:
     return graph.add(_clamp(graph, x, low=0), graph.multiply(_clamp(graph, x, high=0), weight))
 
 
-def _glu(graph: Graph, x: Operand, axis: int = -1) -> Operand:
+def _glu(graph: DenseGraph, x: Operand, axis: int = -1) -> Operand:
     value, gate = np.split(x, 2, axis)
     return graph.multiply(value, graph.map(Nonlinearity("sigmoid"), gate))
 
 
-def _gelu(graph: Graph, x: Operand, approximate: str = "none") -> Operand:
+def _gelu(graph: DenseGraph, x: Operand, approximate: str = "none") -> Operand:
     return graph.map(Nonlinearity("gelu" if approximate == "none" else "gelu_tanh"), x)
 
 
 # --- conditions, which are 0 or 1 ---
-def _is_greater(graph: Graph, a: Number, b: Number) -> Operand:
+def _is_greater(graph: DenseGraph, a: Number, b: Number) -> Operand:
     return graph.map(Binary("gate"), _add(graph, a, b, -1), np.ones(()))
 
 
-def _negate(graph: Graph, condition: Operand) -> Operand:
+def _negate(graph: DenseGraph, condition: Operand) -> Operand:
     return graph.scale(condition, -1, 1)
 
 
-def _where(graph: Graph, condition: Operand, a: Number, b: Number) -> Operand:
+def _where(graph: DenseGraph, condition: Operand, a: Number, b: Number) -> Operand:
     chosen = graph.map(Binary("gate"), condition, _to_operand(a))
     return graph.add(chosen, graph.map(Binary("gate"), _negate(graph, condition), _to_operand(b)))
 
 
-def _choose_extreme(is_maximum: bool, graph: Graph, a: Operand, b: Operand) -> Operand:
+def _choose_extreme(is_maximum: bool, graph: DenseGraph, a: Operand, b: Operand) -> Operand:
     if is_constant(a):  # a comparison with NaN is false, so NaN must be the default
         a, b = b, a
     return _where(graph, _is_greater(graph, *((b, a) if is_maximum else (a, b))), b, a)
@@ -137,7 +137,7 @@ def _choose_extreme(is_maximum: bool, graph: Graph, a: Operand, b: Operand) -> O
 
 # --- products and reductions ---
 def _add_product(
-    graph: Graph, bias: Operand, a: Operand, b: Operand, beta: float = 1, alpha: float = 1
+    graph: DenseGraph, bias: Operand, a: Operand, b: Operand, beta: float = 1, alpha: float = 1
 ) -> Operand:
     if is_constant(b) and is_constant(bias) and b.ndim == 2 and bias.shape == b.shape[1:]:
         return graph.map_rows(Matmul(alpha * b, beta * bias), a)
@@ -155,21 +155,26 @@ def _join_axes(x: Operand, axes: Axes) -> Operand:
 
 
 def _sum(
-    graph: Graph, x: Operand, axes: Axes = None, keepdim: bool = False, dtype: object = None
+    graph: DenseGraph, x: Operand, axes: Axes = None, keepdim: bool = False, dtype: object = None
 ) -> Operand:
     """Sum over axes. As in all reductions, the caller restores the axes of `keepdim`."""
     return graph.sum(_join_axes(x, axes))
 
 
 def _mean(
-    graph: Graph, x: Operand, axes: Axes = None, keepdim: bool = False, dtype: object = None
+    graph: DenseGraph, x: Operand, axes: Axes = None, keepdim: bool = False, dtype: object = None
 ) -> Operand:
     total = _sum(graph, x, axes)
     return graph.scale(total, total.size / x.size)
 
 
 def _variance(
-    graph: Graph, x: Operand, axes: Axes = None, *, correction: float = 1, keepdim: bool = False
+    graph: DenseGraph,
+    x: Operand,
+    axes: Axes = None,
+    *,
+    correction: float = 1,
+    keepdim: bool = False,
 ) -> Operand:
     rows = _join_axes(x, axes)
     centered = _add(graph, rows, _mean(graph, rows, -1)[..., None], -1)
@@ -177,13 +182,18 @@ def _variance(
 
 
 def _deviation(
-    graph: Graph, x: Operand, axes: Axes = None, *, correction: float = 1, keepdim: bool = False
+    graph: DenseGraph,
+    x: Operand,
+    axes: Axes = None,
+    *,
+    correction: float = 1,
+    keepdim: bool = False,
 ) -> Operand:
     return _power(graph, _variance(graph, x, axes, correction=correction), 0.5)
 
 
 def _norm(
-    graph: Graph,
+    graph: DenseGraph,
     x: Operand,
     order: float = 2,
     axes: Axes = None,
@@ -196,17 +206,17 @@ def _norm(
     return graph.map(Elementary("length"), graph.contract(rows, rows))
 
 
-def _cumulative_sum(graph: Graph, x: Operand, axis: int, dtype: object = None) -> Operand:
+def _cumulative_sum(graph: DenseGraph, x: Operand, axis: int, dtype: object = None) -> Operand:
     triangle = np.triu(np.ones((x.shape[axis], x.shape[axis])))
     return graph.map_rows(Matmul(triangle), x.swapaxes(axis, -1)).swapaxes(axis, -1)
 
 
-def _cross(graph: Graph, a: Operand, b: Operand, dim: int = -1) -> Operand:
+def _cross(graph: DenseGraph, a: Operand, b: Operand, dim: int = -1) -> Operand:
     first, second = (graph.multiply(np.roll(a, n, dim), np.roll(b, -n, dim)) for n in (-1, 1))
     return _add(graph, first, second, -1)
 
 
-def _bilinear(graph: Graph, a: Operand, weight: Operand, b: Operand, *axes: object) -> Operand:
+def _bilinear(graph: DenseGraph, a: Operand, weight: Operand, b: Operand, *axes: object) -> Operand:
     if axes[:4] != ([1, 3], [0], [1, 2], [2, 3]):
         raise UnsupportedFormError("outside a bilinear layer")
     return graph.contract(graph.contract(a[:, None, None], weight.swapaxes(1, 2)), b[:, None])
@@ -214,7 +224,7 @@ def _bilinear(graph: Graph, a: Operand, weight: Operand, b: Operand, *axes: obje
 
 # --- normalization ---
 def _scale_and_shift(
-    graph: Graph, x: Operand, weight: Operand | None, bias: Operand | None
+    graph: DenseGraph, x: Operand, weight: Operand | None, bias: Operand | None
 ) -> Operand:
     weight = np.ones(()) if weight is None else weight
     bias = np.zeros(()) if bias is None else bias
@@ -224,7 +234,7 @@ def _scale_and_shift(
 
 
 def _layer_norm(
-    graph: Graph,
+    graph: DenseGraph,
     x: Operand,
     shape: Sequence[int],
     weight: Operand | None,
@@ -236,7 +246,7 @@ def _layer_norm(
 
 
 def _group_norm(
-    graph: Graph, x: Operand, weight: Operand | None, bias: Operand | None, *settings: float
+    graph: DenseGraph, x: Operand, weight: Operand | None, bias: Operand | None, *settings: float
 ) -> Operand:
     samples, _, _, groups, eps = settings
     y = graph.standardize_groups(x, int(samples * groups), eps)
@@ -244,7 +254,7 @@ def _group_norm(
 
 
 def _batch_norm(
-    graph: Graph,
+    graph: DenseGraph,
     x: Operand,
     weight: Operand | None,
     bias: Operand | None,
@@ -260,7 +270,9 @@ def _batch_norm(
     return graph.scale(x.swapaxes(1, -1), factor, shift).swapaxes(1, -1)
 
 
-def _softmax(is_log: bool, graph: Graph, x: Operand, axis: int, widens: bool = False) -> Operand:
+def _softmax(
+    is_log: bool, graph: DenseGraph, x: Operand, axis: int, widens: bool = False
+) -> Operand:
     return graph.map_rows(RowSoftmax(is_log), x.swapaxes(axis, -1)).swapaxes(axis, -1)
 
 
@@ -269,8 +281,8 @@ OPERATIONS: dict[str, Callable[..., Operand]] = {
     **{name: partial(_apply, Elementary(name)) for name in (*SCALAR_FUNCTIONS, "erf")},
     **{name: partial(_apply, Nonlinearity(name)) for name in ("relu", "sigmoid", "silu", "tanh")},
     **dict.fromkeys(("addmm", "addmv", "baddbmm"), _add_product),
-    **dict.fromkeys(("bmm", "mm"), Graph.matmul),
-    **dict.fromkeys(("dot", "mv"), Graph.contract),
+    **dict.fromkeys(("bmm", "mm"), DenseGraph.matmul),
+    **dict.fromkeys(("dot", "mv"), DenseGraph.contract),
     "add": _add,
     "addcmul": lambda graph, x, a, b, value=1: _add(graph, x, graph.multiply(a, b), value),
     "bitwise_and": _multiply,
