@@ -9,6 +9,7 @@ from msgspec import Meta, field
 from msgspec.structs import replace
 
 from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
+from mpidl.data.loading.sampler import READ_BYTES, WINDOW_BYTES
 from mpidl.data.storage.locations import has_secret
 from mpidl.errors import ConfigError
 from mpidl.options import Place, Positive, Rate, Section
@@ -21,8 +22,6 @@ Means = float | Annotated[tuple[float, ...], Meta(min_length=1)] | str
 Deviations = Rate | Annotated[tuple[Rate, ...], Meta(min_length=1)] | str
 Thresholds = dict[str, Annotated[float, Meta(ge=0, le=1e300)]]
 MAX_WORKERS = 1024
-WINDOW_BYTES = 1 << 30
-READ_BYTES = 9 << 20  # the mean is over 4 MiB even with a small read of labels for each large read
 _versions: dict[tuple[str, str], Code] = {}  # the code that was read, by name and checksum
 
 

@@ -15,10 +15,10 @@ from torch.utils.data import IterableDataset, get_worker_info
 from mpidl.comm import context as job
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
-from mpidl.config.data import READ_BYTES, WINDOW_BYTES
 from mpidl.data import LaneSampler, Loader
 from mpidl.data.admission import open_signed
 from mpidl.data.loading.last_batch import choose_last_size, count_regular_steps, divide_last_steps
+from mpidl.data.loading.sampler import READ_BYTES, WINDOW_BYTES
 from mpidl.data.loading.sequential import FileOrderSampler
 from mpidl.data.loading.training import WindowSize, check_window_memory
 from mpidl.data.schema.field import Arrays

@@ -14,9 +14,17 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.comm import launcher
 from mpidl.comm.context import Context, together
 from mpidl.data.loading.drawing import Strata, apportion
-from mpidl.data.loading.sampler import WINDOWS_HELD, LaneSampler, grown_steps, window_steps
+from mpidl.data.loading.sampler import (
+    READ_BYTES,
+    WINDOW_BYTES,
+    WINDOWS_HELD,
+    LaneSampler,
+    grown_steps,
+    window_steps,
+)
 from mpidl.data.loading.validate import CORRECT_SOURCE
 from mpidl.data.schema.axes import channels_of
 from mpidl.data.schema.column_units import check_units, list_units
@@ -181,7 +189,7 @@ Balance = Literal["none", "classes", "sqrt"]
 # An epoch above both this multiple of the dataset size and this absolute size must be a mistake
 MAX_TIMES, MANY = 1000, 1 << 27
 INDEX_BYTES = 64  # sampler memory per sample; used for custom datasets, whose size is unknown
-READ_BYTES = 64 << 20  # of labels, in memory at a time
+LABEL_BYTES = 64 << 20  # in memory at a time
 
 
 def open_training(
@@ -385,6 +393,23 @@ def read_memory_limit(root: Path = Path("/")) -> int:
     return min(limits)
 
 
+def choose_window(sampler: LaneSampler, reader: Reader | Mixture) -> None:
+    """Give a sampler the window that the default settings of a run would give it.
+
+    Raises:
+        ConfigError: That window would need too much of the node's memory.
+    """
+    size = WindowSize(WINDOW_BYTES, READ_BYTES)
+    steps = size.steps(reader, sampler.samples, sampler.global_batch, pairs=sampler.pairs)
+    sampler._set_window(steps)
+    if has_grown(sampler, reader, WINDOW_BYTES):
+        try:
+            check_window_memory(sampler, reader.manifest.sample_bytes, launcher.local_size())
+        except ConfigError as error:
+            remedy = "pass a smaller window= to LaneSampler, or use more nodes"
+            raise ConfigError(error.what, option="window", remedy=remedy) from None
+
+
 def check_window_memory(sampler: LaneSampler, sample_bytes: int, local_ranks: int) -> None:
     """Raise a `ConfigError` if the samples that a node's ranks load exceed half of its memory."""
     needed = WINDOWS_HELD * sampler.depth * len(sampler.lanes) * sample_bytes * local_ranks
@@ -452,7 +477,7 @@ def complete_labels(reader: Reader, names: list[str], context: Context) -> None:
 def _label_statistics(reader: Reader, names: list[str]) -> list[Statistics]:
     fields = {name: reader.manifest.fields[name] for name in names}
     moments = {name: Moments.empty(channels_of(field.shape) or 1) for name, field in fields.items()}
-    step = max(1, READ_BYTES // sum(field.sample_bytes for field in fields.values()))
+    step = max(1, LABEL_BYTES // sum(field.sample_bytes for field in fields.values()))
     with reader.reopen(names) as labels:
         for start in range(0, len(labels), step):
             for name, array in labels.read([(start, min(start + step, len(labels)))]).items():

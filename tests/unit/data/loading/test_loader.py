@@ -7,8 +7,11 @@ import numpy as np
 import pytest
 
 from mpidl.data import LaneSampler, Loader, Reader, ShardWriter
+from mpidl.data.loading import training
 from mpidl.data.loading.sampler import sample_numbers
+from mpidl.errors import ConfigError
 from tests.support.data.lanes import lane_order
+from tests.support.raising import raises
 
 X = np.random.default_rng(0).normal(size=(37, 3)).astype("f4")
 
@@ -61,3 +64,47 @@ def test_cached_epochs_need_no_thread_and_few_file_checks(tmp_path, monkeypatch)
                 assert len(list(loader.epoch(epoch))) == 4
                 loader._pool.shutdown()
     assert checked == [*range(101), 125, 150]
+
+
+@pytest.fixture
+def large(tmp_path, monkeypatch):
+    """A reader of more data than the default budget, which holds three windows of two steps."""
+    monkeypatch.setattr(training, "WINDOW_BYTES", 3 * 2 * 6 * X[0].nbytes)
+    with ShardWriter(tmp_path / "data") as writer:
+        writer.append(x=X)
+    with Reader(tmp_path / "data") as reader:
+        yield reader
+
+
+@pytest.mark.parametrize("order", ["blocks", "lanes"])
+def test_the_default_window_depends_on_neither_ranks_nor_memory(large, monkeypatch, order):
+    expected = read_epochs(large, 0, 1, (0, 0), order=order, window=2)
+    assert expected != read_epochs(large, 0, 1, (0, 0), order=order, window=None)
+    for ranks, memory in ((1, 1 << 20), (4, 1 << 40)):
+        monkeypatch.setattr(training, "read_memory_limit", lambda memory=memory: memory)
+        parts = [read_epochs(large, rank, ranks, (0, 0), order=order) for rank in range(ranks)]
+        assert {step: [n for part in parts for n in part[step]] for step in expected} == expected
+
+
+def test_loaders_with_one_sampler_have_one_order(large, tmp_path):
+    with ShardWriter(tmp_path / "labels") as writer:
+        writer.append(y=np.arange(len(X), dtype="u1"))
+    with Reader(tmp_path / "labels") as small:
+        for readers, window in (((large, small), 2), ((small, large), None)):
+            sampler = LaneSampler(len(X), 6, order="blocks")
+            assert sampler.layouts  # which depend on the window
+            orders = []
+            for reader in readers:
+                with closing(Loader(reader, sampler)) as loader:
+                    orders.append([batch.samples.tolist() for batch in loader.epoch(0)])
+            expected = read_epochs(large, 0, 1, (0, 0), order="blocks", window=window)
+            assert sampler.window == window
+            assert orders == 2 * [[expected[0, step] for step in range(sampler.steps)]]
+
+
+def test_a_default_window_that_exceeds_the_memory_is_an_error(large, monkeypatch):
+    monkeypatch.setattr(training, "grown_steps", lambda *sizes: 4)
+    monkeypatch.setattr(training, "read_memory_limit", lambda: 1000)
+    with raises(ConfigError, option="window"):
+        Loader(large, LaneSampler(len(X), 6))
+    assert read_epochs(large, 0, 1, (0, 0), window=4)
