@@ -21,6 +21,7 @@ class ProcessPlace:
         size: The number of ranks; None before `init`.
         local_rank: Its index among the communicator's ranks on its node.
         node_index: Its index among all the job's processes on its node.
+        threads: Its share of the node's cores; 1 before `init`.
         ops_gpu: The GPU that is current only because `create_ops` has switched to it.
         gpu: The GPU that the ranks have assigned to it together. After a rank failure, survivors
             keep their GPUs: their arrays are there, and the failed rank's GPU may be faulty.
@@ -36,6 +37,7 @@ class ProcessPlace:
     size: int | None = None
     local_rank: int = 0
     node_index: int = 0
+    threads: int = 1
     ops_gpu: int | None = None
     gpu: int | None = None
     selects_gpus: bool = False

@@ -419,6 +419,7 @@ def _publish_place(context: Context) -> None:
     this_process.size = context.size
     this_process.local_rank = context.local_rank
     this_process.node_index = context._node_index
+    this_process.threads = context.threads
 
 
 def _warn_if_kept(context: Context) -> None:

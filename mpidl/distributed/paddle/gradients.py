@@ -37,7 +37,7 @@ class PaddleBuckets:
         self._dtype = "float64" if is_wide else "float32"
         specs = [ParameterSpec(name, tuple(tensor.shape)) for name, tensor in named.items()]
         spare = StepScalars.NUMBER + 1 + len(specs)
-        self._flat = FlatParameters(specs, create_ops("numpy"), self._dtype, spare=spare)
+        self._flat = FlatParameters(specs, create_ops("numpy", threads=1), self._dtype, spare=spare)
         self._strategy = make(self._flat, context, RunInfo(ranks=context.size, concurrent=True))
         self.group = self._strategy.group
         self.group.checks_overflow = False  # GradScaler relies on infinite sums

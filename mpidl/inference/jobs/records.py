@@ -416,7 +416,7 @@ class _ClassMetrics:
         self._task = Classification(
             Classification.Options(), InputSpec("classification", (), target)
         )
-        self._loss = CrossEntropy(create_ops("numpy"))
+        self._loss = CrossEntropy(create_ops("numpy", threads=1))
         self.sums, self.evaluation = self._task.sums, self._task.evaluation
         self._numbers = {str(number): number for number in range(len(names))}
         for spellings in ([name.casefold() for name in names], names):

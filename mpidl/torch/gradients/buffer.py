@@ -173,7 +173,7 @@ class GradientBuffer:
     ) -> None:
         tensors = list(named.values())
         device, on_gpu = tensors[0].device, is_on_accelerator(tensors[0])
-        ops = TorchOps(device) if on_gpu else create_ops("numpy")
+        ops = TorchOps(device) if on_gpu else create_ops("numpy", threads=1)
         placements = set(context.allgather_object(on_gpu, bool))
         on_host, mixed = placements == {False}, len(placements) > 1
         self.gpu = None if on_host or mixed else device

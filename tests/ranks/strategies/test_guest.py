@@ -7,6 +7,7 @@ import pytest
 
 import mpidl
 from mpidl import collectives, fleet
+from mpidl.accelerator.process import this_process
 from mpidl.collectives import backend
 from mpidl.comm import mpi
 from mpidl.errors import CollectiveError
@@ -79,9 +80,19 @@ def test_the_gpu_of_a_cupy_program_is_kept(selected, context, monkeypatch):
 def test_a_backend_on_a_spare_gpu_selects_nothing(context):
     with fresh_gpus("devices=4"):
         mpidl.create_ops("cupy", 3)
-        assert mpidl.create_ops("cupy").device == 0
+        assert mpidl.create_ops("cupy").device == context.rank
         mpidl.create_ops("cupy", 3)
         assert backend.create_ops_together("cupy", context).device == context.rank
+
+
+def test_a_backend_takes_the_gpu_and_the_threads_of_its_rank(context, monkeypatch):
+    with fresh_gpus("devices=4"):
+        assert mpidl.create_ops("cupy").device == context.gpu == context.rank
+        assert mpidl.create_ops("cupy", 0).device == 0
+    assert this_process.threads == context.threads
+    monkeypatch.setattr(this_process, "threads", 5)
+    monkeypatch.setattr("mpidl.backend.numpy_ops.NumpyOps", lambda threads: threads)
+    assert (mpidl.create_ops("numpy"), mpidl.create_ops("numpy", threads=2)) == (5, 2)
 
 
 def test_groups_get_different_gpus(context):
