@@ -442,7 +442,8 @@ def test_a_word_across_two_aligned_columns_is_rejected(read):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("separator", "mark"), [(",", "."), (";", ",")])
-def test_a_wide_table(read, separator, mark):
+def test_a_wide_table(read, separator, mark, monkeypatch):
+    monkeypatch.setattr("mpidl.data.tables.text.blocks.BLOCK", 4096)  # grows to about two rows
     values = np.random.default_rng(0).normal(size=(9, 1200)).round(2)
     rows = [[*(f"c{n}" for n in range(1199)), "y"], *values.astype(str).tolist()]
     rows[5][7], values[4, 7] = "NA", NAN
