@@ -30,6 +30,7 @@ from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
 from mpidl.data.sources.grids.aligning import align_with_model, check_planned_step, describe_grids
 from mpidl.data.sources.labels import respell_classes
+from mpidl.data.sources.questions import suggest_opener
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
@@ -135,15 +136,19 @@ class RawSamples:
                 remedy="add the missing columns, with the names that the training data had",
             )
         shapes = {name: field.shape for name, field in self._fields.items()}
+        remedy: str = MessageText(
+            "give data of that shape (for images, use --size and --colors); to "
+            "exclude a label column from the features, name it with ",
+            Option("--label", "NAME"),
+        )
+        if index := _find_missing_axes(shapes.get(source_name, ()), wanted.shape):
+            action = f"return {{{wanted.name!r}: array[{index}]}}"
+            remedy = f"the first axis counts the samples; to add axes, {suggest_opener(action)}"
         return DataError(
             f"the model takes samples of shape {wanted.shape} in {wanted.name!r}, found {shapes}",
             file=self._where,
             column=wanted.name,
-            remedy=MessageText(
-                "give data of that shape (for images, use --size and --colors); to "
-                "exclude a label column from the features, name it with ",
-                Option("--label", "NAME"),
-            ),
+            remedy=remedy,
         )
 
     def _find_feature(self, wanted: FieldSpec) -> str:
@@ -386,6 +391,16 @@ def follow_samples(
     shapes = context.on_root(lambda: _shapes(paths, predictor.spec, options or {}), look, Shapes)
     with context.fail_together(look):
         predictor.follow(shapes)
+
+
+def _find_missing_axes(found: tuple[int, ...], wanted: tuple[int, ...]) -> str:
+    """Return the index that adds a missing sample axis or channel axis to a grid, or ""."""
+    missing = len(wanted) - len(found)
+    if not found or len(wanted) < 3:
+        return ""
+    if wanted[-1] == 1 and found[-1] != 1:
+        return {1: "..., None", 2: "None, ..., None"}.get(missing, "")
+    return "None" if missing == 1 else ""
 
 
 def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) -> Shapes:

@@ -3,6 +3,9 @@
 Each rank writes its results directly into the shared `PredictionFile`; nothing is gathered. Batch
 boundaries do not depend on the rank, so the file is identical for any number of ranks and after an
 interruption.
+
+If a work has tiles, the samples that would leave ranks idle at the end come first instead, and a
+`TileTeam` computes each. For 11 volumes on 8 ranks, 3 teams take one each, and then each rank one.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from mpidl.comm.signals import StopRequest
 from mpidl.errors import DataError, outage_code
 from mpidl.files.threads import OptionalThread
 from mpidl.inference.jobs.counter import ChunkCounter
+from mpidl.inference.jobs.team import TileTeam
 from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, assemble_chunk
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
@@ -133,7 +137,9 @@ class ChunkLoop:
         """
         counter = self._counter
         answers = store.open_answers() if work.keeps_answers else KeptAnswers()
-        counter.open(len(store.pending))
+        shared = len(store.pending) % self._context.size if work.has_tiles else 0
+        team = work.team = TileTeam(self._context, shared)
+        counter.open(len(store.pending) - shared)
         finished = store.done + np.cumsum(store.layout.lengths(store.pending))
         done = furthest = 0
         self._probe = None
@@ -145,7 +151,10 @@ class ChunkLoop:
             self._context.fail_together("predicting"),
         ):
             try:
-                claims = _claim(lambda: counter.take(self._most), work, store, pool)
+                if team.is_helper:
+                    phases.enter("forward", int(store.pending[team.leader]) + 1)
+                    work.assist(range(*store.layout.rows(int(store.pending[team.leader]))), team)
+                claims = _claim(partial(next, self._take(shared)), work, store, pool)
                 if (stream := work.open_stream(answers)) is not None:
                     computed = self._compute_stream(stream, claims, store, stop)
                 else:
@@ -161,12 +170,21 @@ class ChunkLoop:
                 counter.stop()  # let the other ranks stop early too
                 raise
             finally:
+                team.dismiss()
                 try:
                     answers.sync()
                 finally:
                     store.close()
         phases.enter("setup")  # has the longest timeout: rank 0 writes the output alone
         return sum(self._context.allgather_object(done, int))
+
+    def _take(self, shared: int) -> Iterator[range]:
+        """Yield this rank's positions in `store.pending`. Teams have the first `shared`."""
+        if (rank := self._context.rank) < shared:
+            yield range(rank, rank + 1)
+        while True:
+            numbers = self._counter.take(self._most)
+            yield range(numbers.start + shared, numbers.stop + shared)
 
     def _compute_each(
         self, work: ChunkWork, claims: Iterator[_Claim], store: Store, stop: StopRequest

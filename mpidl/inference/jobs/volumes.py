@@ -4,27 +4,32 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from itertools import product
-from typing import Any
+from functools import cache, partial
+from itertools import product, repeat
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.data.schema.field import Shape
 from mpidl.data.volumes import SampleBox
 from mpidl.errors import MpidlError
 from mpidl.inference.inputs.samples import RawSamples, StoredSamples
 from mpidl.inference.jobs.arrays import ArrayWork
+from mpidl.inference.jobs.team import Message, TileTeam
 from mpidl.inference.jobs.work import Computed, Failed, attempt
 from mpidl.inference.outputs import Output, Passed, compute
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results import spilled
 from mpidl.inference.results.layout import LENGTHS, SIZES
+from mpidl.modeling.evaluate import preserving_key
 from mpidl.nn import Loss
-from mpidl.nn.layers.tiled import cut_axis, measure_margins
+from mpidl.nn.layers.tiled import Tiled, TileMap, cut_axis, measure_margins
 from mpidl.task import Task
 from mpidl.task.base import fit_sample
 from mpidl.task.classification import Segmentation
@@ -35,7 +40,12 @@ class VolumeWork(ArrayWork):
 
     Predictions are read, computed and written one tile at a time. Metrics and forecasts of several
     steps need whole samples, so for them the tiles bound only the model's activations.
+
+    In the first case, the helpers of a `TileTeam` get the corner of a tile, read it, and return its
+    finished outputs. In the second, they get the model's inputs, and only run the model.
     """
+
+    has_tiles = True
 
     def __init__(
         self,
@@ -48,6 +58,7 @@ class VolumeWork(ArrayWork):
     ) -> None:
         task = self._task = predictor.task
         self._volumes = samples
+        self._margins: dict[tuple[Shape, Shape], Shape] = {}  # those that were measured
         part = task.for_model()
         self._rank = len(part.input_shape) - 1
         self._axes = {field.name: field.order[: self._rank] for field in task.spec.gridded_features}
@@ -65,6 +76,10 @@ class VolumeWork(ArrayWork):
 
     def _probe(self, rows: range) -> Computed:
         return self._compute_sample(rows, is_probe=True)
+
+    def probe(self, inputs: Any) -> None:
+        assert self.good_row is not None
+        self._probe(range(self.good_row, self.good_row + 1))
 
     def _plan_layout(self, **more: bool) -> None:
         super()._plan_layout(**more)
@@ -96,12 +111,15 @@ class VolumeWork(ArrayWork):
             return super().digest(rows, None)
         digest = hashlib.sha256()
         for box, _ in self._cut_tiles(self._fit(rows.start), overlaps=False):
+            phases.note_progress()
             for _, array in sorted(self._volumes.read_box(rows.start, box).items()):
                 digest.update(array.tobytes())
         return digest.digest()
 
     def compute(self, rows: range, inputs: Any) -> Iterator[Computed | Failed]:
         ((_, outcome),) = attempt(rows, self._compute_sample)
+        if self.team is not None:
+            self.team.dismiss()
         if isinstance(outcome, MpidlError):
             yield Failed.of_sample(rows.start, outcome, self._where)
             return
@@ -113,6 +131,20 @@ class VolumeWork(ArrayWork):
                 columns[name] = columns[name].ravel()
         yield replace(outcome, columns=columns, is_assembled=True)
 
+    def assist(self, rows: range, team: TileTeam) -> None:
+        with ExitStack() as stack:
+            # It may fail, and a helper can tell its leader so only in reply to a request.
+            fit = cache(lambda: stack.enter_context(self._following(rows)))
+
+            def reply(request: Message) -> Message:
+                fit()
+                if self._streams:
+                    return self._predict_tile(rows, request)
+                return self._forward_tile(request)
+
+            # The leader meets a bad sample's error too, and reports it.
+            list(attempt(rows, lambda _: team.serve(reply)))
+
     def _fit(self, sample: int) -> Task:
         return fit_sample(self._task, self._volumes.measure(sample), self._where)
 
@@ -121,41 +153,80 @@ class VolumeWork(ArrayWork):
         if self._loss is not None:  # the new task must know how the loss is weighted
             self.predictor.task.loss_of_evaluation(self._loss)
 
-    def _compute_sample(self, rows: range, *, is_probe: bool = False) -> Computed:
+    @contextmanager
+    def _following(self, rows: range) -> Iterator[Task]:
+        """Fit the predictor to a sample or to its tiles, and yield the task of the whole sample."""
         task = self._fit(rows.start)
         try:
-            if self._streams:
-                self._follow(task.for_model())
-                return self._predict_tiles(rows, task, is_probe=is_probe)
-            self._follow(task)
-            computed = self._predict(rows, self._read(rows))
-            self._gridded = [name for name, array in computed.columns.items() if array.ndim > 1]
-            return computed
+            self._follow(task.for_model() if self._streams else task)
+            yield task
         finally:
             self._follow(self._task)  # which the caller's predictor had
+
+    def _compute_sample(self, rows: range, *, is_probe: bool = False) -> Computed:
+        """Return a sample's results. A probe computes one tile, to find shapes and dtypes."""
+        with self._following(rows) as task:
+            if self._streams:
+                return self._predict_tiles(rows, task, is_probe=is_probe)
+            with self._mapping_tiles(_repeat_first if is_probe else self._divide_tiles):
+                computed = self._predict(rows, self._read(rows))
+            self._gridded = [name for name, array in computed.columns.items() if array.ndim > 1]
+            return computed
+
+    @contextmanager
+    def _mapping_tiles(self, map_tiles: TileMap) -> Iterator[None]:
+        with ExitStack() as stack:
+            if isinstance(tiled := self.predictor.through, Tiled):  # a rollout has no such loop
+                stack.callback(setattr, tiled, "map_tiles", tiled.map_tiles)
+                tiled.map_tiles = map_tiles
+            yield
+
+    def _divide_tiles(
+        self, forward: Callable[[Array], Array], tiles: Iterator[Array]
+    ) -> Iterator[Array]:
+        if self.team is None or not self.team.helpers:
+            return map(forward, tiles)
+        ops, key = self.predictor.ops, np.array(self.predictor.model.runtime.key, np.int64)
+        requests = ({"inputs": ops.to_host(tile), "key": key} for tile in tiles)
+        replies = self.team.map(self._forward_tile, requests)
+        return (ops.to_device(reply["outputs"]) for reply in replies)
+
+    def _forward_tile(self, request: Message) -> Message:
+        ops, runtime = self.predictor.ops, self.predictor.model.runtime
+        tiled = cast(Tiled, self.predictor.through)
+        with preserving_key(runtime):
+            runtime.key = tuple(request["key"].tolist())  # for a module that draws random numbers
+            outputs = tiled.forward_tile(ops.to_device(request["inputs"]))
+        return {"outputs": ops.to_host(outputs)}
 
     def _cut_tiles(self, task: Task, *, overlaps: bool) -> Iterator[tuple[SampleBox, list[range]]]:
         """Yield each tile of a sample, and the positions whose outputs it gives."""
         assert task.spec.tiles
-        size = task.for_model().input_shape[:-1]
+        space, size = task.input_shape[:-1], task.for_model().input_shape[:-1]
         margins = task.spec.tiles.margins if overlaps else (0,) * self._rank
         if margins is None:
-            model = task.with_skip(self.predictor.model)
-            margins = measure_margins(model, task.input_shape[:-1], size)
-        for parts in product(*map(cut_axis, task.input_shape[:-1], size, margins)):
-            phases.note_progress()
+            key = size, tuple(axis for axis in range(self._rank) if size[axis] < space[axis])
+            if key not in self._margins:
+                model = task.with_skip(self.predictor.model)
+                self._margins[key] = measure_margins(model, space, size)
+            margins = self._margins[key]
+        for parts in product(*map(cut_axis, space, size, margins)):
             corner = tuple(start for start, _ in parts)
             yield SampleBox(self._axes, corner, size), [kept for _, kept in parts]
 
     def _predict_tiles(self, rows: range, task: Task, *, is_probe: bool) -> Computed:
-        """Assemble a sample's outputs. A probe computes one tile, to find shapes and dtypes."""
+        """Assemble a sample's outputs from those of its tiles."""
         columns: dict[str, Any] = {}
-        for box, kept in self._cut_tiles(task, overlaps=True):
-            arrays = self._volumes.read_box(rows.start, box)
-            parts = compute(self._outputs, Passed(self.predictor, arrays, 1, rows.start))
+        tiles = list(self._cut_tiles(task, overlaps=True))
+        requests = ({"corner": np.array(box.corner)} for box, _ in tiles)
+        map_tiles = map if is_probe or self.team is None else self.team.map
+        results = map_tiles(partial(self._predict_tile, rows), requests)
+        for (box, kept), parts in zip(tiles, results, strict=True):
+            phases.note_progress()
             axes = {name: _find_spatial_axes(task, name, self._rank) for name in parts}
             if not columns:
                 self._gridded = list(parts)
+                arrays = self._volumes.read_box(rows.start, box)
                 columns.update(self._volumes.ids(rows.start, arrays))
                 for name, part in parts.items():
                     shape = np.array(part.shape)
@@ -169,6 +240,12 @@ class VolumeWork(ArrayWork):
                 columns[name][in_sample.slices(name, part.ndim)] = part
         return Computed(rows, columns)
 
+    def _predict_tile(self, rows: range, request: Message) -> Message:
+        corner = tuple(request["corner"].tolist())
+        box = SampleBox(self._axes, corner, self.predictor.task.input_shape[:-1])
+        arrays = self._volumes.read_box(rows.start, box)
+        return compute(self._outputs, Passed(self.predictor, arrays, 1, rows.start))
+
     def _allocate(
         self, shape: Shape, dtype: np.dtype[Any], is_probe: bool
     ) -> NDArray[Any] | spilled.SpilledArray:
@@ -177,6 +254,10 @@ class VolumeWork(ArrayWork):
         if self.scratch is None or math.prod(shape) * dtype.itemsize <= spilled.BLOCK_BYTES:
             return np.empty(shape, dtype)
         return spilled.SpilledArray(shape, dtype, self.scratch)
+
+
+def _repeat_first(forward: Callable[[Array], Array], tiles: Iterator[Array]) -> Iterator[Array]:
+    return repeat(forward(next(tiles)))
 
 
 def _find_spatial_axes(task: Task, output: str, rank: int) -> tuple[int, ...]:

@@ -26,6 +26,7 @@ from mpidl.errors import (
     UnreadableError,
     find_reason,
 )
+from mpidl.inference.jobs.team import TileTeam
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.begun import BegunJob
@@ -113,6 +114,8 @@ class ChunkWork(ABC):
         references: The `Field.reference` of each field, once the origins have been read.
         keeps_answers: Whether its stream stores the results of single samples.
         forecast_steps: The N of the output forecast:N, or 0.
+        has_tiles: Whether each chunk is one sample, whose tiles a team of ranks can share.
+        team: The team that this rank leads through its next call of `compute`, if any.
         scratch: A folder for temporary files with results; None if these must stay in memory.
     """
 
@@ -129,6 +132,8 @@ class ChunkWork(ABC):
     grids: Mapping[str, FieldGrid] = MappingProxyType({})
     keeps_answers = False
     forecast_steps = 0
+    has_tiles = False
+    team: TileTeam | None = None
     scratch: Path | None = None
 
     @abstractmethod
@@ -141,6 +146,10 @@ class ChunkWork(ABC):
     @abstractmethod
     def compute(self, rows: range, inputs: Any) -> Iterator[Computed | Failed]:
         """Yield each sample of `rows` once, in any order. The job may stop between two items."""
+
+    def assist(self, rows: range, team: TileTeam) -> None:
+        """Compute the tiles that the team's leader requests. It is called if `has_tiles` is set."""
+        raise NotImplementedError
 
     def open_stream(self, answers: KeptAnswers) -> ChunkStream | None:
         """Return a stream that replaces `compute`, or None.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from itertools import product
 
@@ -15,6 +15,7 @@ from mpidl.nn.model import Model, ModelBackward
 from mpidl.nn.specs import Shape
 
 NEGLIGIBLE = 1e-5  # a change of an output, relative to the largest one
+TileMap = Callable[[Callable[[Array], Array], Iterator[Array]], Iterator[Array]]
 
 
 def cut_axis(length: int, size: int, margin: int) -> list[tuple[int, range]]:
@@ -80,6 +81,10 @@ class Tiled:
         size: The spatial shape of a tile, which the model must accept.
         margins: The points at each inner edge of a tile whose outputs are discarded; None to
             measure them before the first pass.
+
+    Attributes:
+        map_tiles: Takes `forward_tile` and the inputs of all tiles, and yields their outputs in
+            order. A batch job replaces it to divide the tiles among ranks.
     """
 
     def __init__(
@@ -87,6 +92,7 @@ class Tiled:
     ) -> None:
         self.model = model
         self.output_shape = (*space, model.output_shape[-1])
+        self.map_tiles: TileMap = map
         self._size = size
         self._margins = margins
         self._space = model.ops.workspace()
@@ -99,14 +105,19 @@ class Tiled:
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
         """Return the outputs (n, *space, channels), which are valid until the next call."""
         assert not train
-        tile = self._space.get("tile", (len(x), *self._size, x.shape[-1]), x.dtype)
         shape = (len(x), *self.output_shape)
         outputs = self._space.get("outputs", shape, outer_dtype(self.model))
-        for taken, inner, outer in self.list_tiles():
-            tile[...] = x[taken]
-            values, backward = self.model.forward(tile)
+        results = self.map_tiles(self.forward_tile, (x[taken] for taken, *_ in self.list_tiles()))
+        for (_, inner, outer), values in zip(self.list_tiles(), results, strict=False):
             outputs[outer] = values[inner]
-        return outputs, backward
+        return outputs, self._backward
+
+    def forward_tile(self, x: Array) -> Array:
+        """Return the outputs of one tile, which are valid until the next call."""
+        tile = self._space.get("tile", x.shape, x.dtype)
+        tile[...] = x
+        values, self._backward = self.model.forward(tile)
+        return values
 
     def list_tiles(self) -> Iterator[list[tuple[slice, ...]]]:
         """Yield the indices of each tile, and of its kept part in the tile and in the batch."""

@@ -10,6 +10,7 @@ import numpy as np
 
 from mpidl.comm import codec
 from mpidl.comm.context import Context
+from mpidl.comm.objects import STEP
 
 T = TypeVar("T")
 TAG = 80
@@ -17,7 +18,11 @@ TAG = 80
 
 def _frame(value: object) -> list[np.ndarray]:
     packed = np.frombuffer(codec.pack(value), np.uint8)
-    return [np.array([packed.size], np.int64), packed]
+    return [np.array([packed.size], np.int64), *_cut(packed)]
+
+
+def _cut(packed: np.ndarray) -> list[np.ndarray]:
+    return [packed[start : start + STEP] for start in range(0, packed.size, STEP)]
 
 
 def send_typed(context: Context, value: object, rank: int) -> None:
@@ -31,7 +36,8 @@ def receive_typed(context: Context, kind: type[T], rank: int) -> T:
     length = np.empty(1, np.int64)
     context.comm.Recv(length, rank, TAG)
     packed = np.empty(length[0], np.uint8)
-    context.comm.Recv(packed, rank, TAG)
+    for part in _cut(packed):
+        context.comm.Recv(part, rank, TAG)
     value: T = codec.unpack(packed, kind)
     return value
 
