@@ -269,16 +269,18 @@ class State:
             self._writer.join()
 
     def _open_loop(self, frame: FrameType, loop: ResumableLoop, source: object) -> None:
-        self._find_generators(frame)
-        saved = self._values() | self._generators()
+        saved = self._values() | self._find_generators(frame)
         start = self._script.open_loop(frame, self._contents, saved, source, loop.variables.names)
         reject_persistent_workers(self._script.loaders(), self._ignored)
-        sources.load(self._generators(), self._generator_states(start))
+        if start:
+            sources.load(self._generators(), self._generator_states(start))
 
-    def _find_generators(self, frame: FrameType) -> None:
-        """Add the generators in the script's variables, and restore those that are new."""
-        new = self._script.find_generators(frame, self._generators())
+    def _find_generators(self, frame: FrameType) -> Generators:
+        """Add the generators in the script's variables, restore the new ones, and return all."""
+        known = self._generators()
+        new = self._script.find_generators(frame, known)
         sources.load(new, self._saved_generators)
+        return known | new
 
     def _finish_early(self, loop: ResumableLoop) -> None:
         """Commit after `break`. Python would ignore an error that is raised here."""

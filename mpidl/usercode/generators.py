@@ -9,7 +9,7 @@ import copy
 import hashlib
 import random
 import sys
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -85,6 +85,7 @@ def _search(roots: Mapping[str, Any], start: int) -> Generators:
     by_path: Generators = {}
     seen = {id(generator): generator for generator in global_generators().values()}
     inherited: dict[int, Generators] = {}  # by the id of a class
+    barren = set(inspection.ATOMS)  # classes whose instances have nothing to search
     queue = deque((name, root, start) for name, root in roots.items())
     while queue:
         path, value, depth = queue.popleft()
@@ -97,9 +98,26 @@ def _search(roots: Mapping[str, Any], start: int) -> Generators:
             queue += [
                 (f"{path}.{key}", child, depth + (not is_a(child, loaded("torch.nn", "Module"))))
                 for key, child in _children(value, depth, inherited)
-                if type(child) not in inspection.ATOMS
+                if not _is_barren(child, barren)
             ]
     return by_path
+
+
+def _is_barren(value: Any, barren: set[type]) -> bool:
+    """Return whether a value clearly has no generator, as a module's tensors and hook tables do.
+
+    Args:
+        barren: The classes that are known to have none. This function adds to them.
+    """
+    cls = type(value)
+    if cls in barren:
+        return True
+    if cls is dict or (cls is OrderedDict and not vars(value)):
+        return len(value) <= MAX_ITEMS and barren.issuperset(map(type, dict.values(value)))
+    if cls is set or is_a(value, loaded("torch", "Tensor")):  # `is_open` rejects them
+        barren.add(cls)
+        return True
+    return False
 
 
 def _children(

@@ -5,6 +5,9 @@ all of its arrays, without duplicates. Every other rank stores only the arrays t
 have. In the `RunState` of the file, the `Index` of each rank is named "torch", and the arrays of
 that rank are named "torch.0", "torch.1" and so on. The arrays that all ranks have count as
 rank 0's, but each rank writes a share of them.
+
+An HDF5 dataset takes longer to create and to open than a small array takes to copy. Small arrays
+are therefore joined: those that all ranks have in `COMMON_PACK`, and a rank's others in `OWN_PACK`.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import accumulate, chain, product
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import numpy as np
@@ -35,8 +38,10 @@ from mpidl.torch.values import join_tensors
 
 # Version 1 has no index: see `read_version_1`. Version 2 has no loader states and no shards.
 # Version 3 lacks the states of loaders at the start of the epoch, and the fingerprints.
-# Version 4 lacks the script's variables, and the range of a loop that was left.
+# Version 4 lacks the script's variables, the range of a loop that was left, and the packs.
 VERSION = 5
+PACKED_BYTES = 64 << 10  # larger arrays are stored by themselves
+COMMON_PACK, OWN_PACK = f"{ckpt.TORCH}.common", f"{ckpt.TORCH}.own"
 Entries = dict[str, list[Bytes]]
 Arrays = dict[str, NDArray[Any]]
 
@@ -48,11 +53,13 @@ class Index(msgspec.Struct, frozen=True):
         entries: For each array of an entry: whether it is stored with rank 0's arrays, and its
             index among the stored arrays.
         differing: The entries that are not equal on all ranks.
+        packs: For each pack of this rank, the names and sizes of its arrays, in order.
     """
 
     version: int
     entries: dict[str, list[tuple[bool, int]]]
     differing: list[str]
+    packs: dict[str, dict[str, Annotated[int, msgspec.Meta(ge=0)]]] = {}
 
 
 @dataclass(frozen=True)
@@ -73,7 +80,7 @@ class Stored:
 def select_share(
     step: int, entries: Entries, shards: Arrays, context: Context, checksums: HostChecksums
 ) -> Snapshot:
-    """Return the part of a checkpoint that this rank writes, without copying. Collective."""
+    """Return the part of a checkpoint that this rank writes; large arrays are views. Collective."""
     meta = ckpt.Meta.of({"data": {"train": ""}}, step)  # a loop has no settings
     state = _deduplicate(entries, context, checksums)
     snapshot = ckpt.select(meta, {}, RunState(own=state.own | shards), context)
@@ -112,15 +119,39 @@ def _deduplicate(
     absent = [number for number in on_first.values() if number not in copies]
     common = copies.keys() - set().union(*context.allgather_object(absent, list[int]))
     state.shared = {f"{ckpt.TORCH}.{number}": copies[number] for number in sorted(common)}
-    index = msgspec.msgpack.encode(Index(VERSION, places, differing))
+    if context.is_root:
+        state.own = {name: array for name, array in state.own.items() if name not in state.shared}
+    common_pack = _pack(state.shared, COMMON_PACK)
+    packs = {OWN_PACK: _pack(state.own, OWN_PACK)}
+    if context.is_root:
+        state.own |= state.shared
+        packs[COMMON_PACK] = common_pack
+    index = msgspec.msgpack.encode(Index(VERSION, places, differing, packs))
     state.own[ckpt.TORCH] = np.frombuffer(index, np.uint8)
     return state
+
+
+def _pack(arrays: Arrays, pack: str) -> dict[str, int]:
+    """Replace the small arrays by one that is named `pack`, and return their names and sizes."""
+    sizes = {name: array.size for name, array in arrays.items() if array.size <= PACKED_BYTES}
+    if sizes:
+        arrays[pack] = np.concatenate([arrays.pop(name) for name in sizes])
+    return sizes
+
+
+def _unpack(arrays: Arrays, index: Index) -> Arrays:
+    """Return the stored arrays of a rank, including views of those in its packs."""
+    views = {}
+    for pack, sizes in index.packs.items():
+        for (name, size), end in zip(sizes.items(), accumulate(sizes.values()), strict=True):
+            views[name] = arrays[pack][end - size : end]
+    return arrays | views
 
 
 def fetch(snapshot: Snapshot, context: Context) -> tuple[Arrays, Arrays]:
     """Return the stored arrays of rank 0 and of this rank. Collective.
 
-    On the same number of ranks, those arrays of rank 0 that this rank does not use are empty.
+    On the same number of ranks, those large arrays of rank 0 that this rank does not use are empty.
     """
     by_rank: dict[int, Arrays] = {0: {}, context.rank: {}}
     _fill(by_rank, [ckpt.TORCH], snapshot, context, None)
@@ -159,7 +190,7 @@ def _fill(
             stored = snapshot.meta.own[name]
             if rank < len(stored.shapes) and (shape := stored.shapes[rank]) is not None:
                 start, stop = stored.span(rank)
-                if uses is None:
+                if uses is None or name in (COMMON_PACK, OWN_PACK):
                     arrays[name] = np.empty(shape, stored.dtype)
                 else:
                     count = uses[rank, name]
@@ -203,19 +234,22 @@ def read(first: Arrays, local: Arrays, path: Path) -> Stored:
         CheckpointError: The index is malformed or has a later version.
     """
 
-    def entries_of(arrays: Arrays) -> tuple[Entries, list[str]]:
+    def open_rank(arrays: Arrays) -> tuple[Index, Arrays]:
         index = decode_msgpack(arrays[ckpt.TORCH].tobytes(), Index)
         if not 2 <= index.version <= VERSION:
             raise ValueError(f"the format version is {index.version}, expected {VERSION}")
-        entries = {
+        return index, _unpack(arrays, index)
+
+    def entries_of(index: Index, arrays: Arrays) -> Entries:
+        return {
             name: [(first if shared else arrays)[f"{ckpt.TORCH}.{n}"] for shared, n in places]
             for name, places in index.entries.items()
         }
-        return entries, index.differing
 
     try:
-        entries, differing = entries_of(first)
-        return Stored(entries, entries_of(local)[0] if local else None, differing)
+        index, first = open_rank(first)
+        own = entries_of(*open_rank(local)) if local else None
+        return Stored(entries_of(index, first), own, index.differing)
     except (*UNDECODABLE, KeyError, ValueError) as error:
         raise CheckpointError(
             f"cannot read the state of the loop: {error}",

@@ -6,6 +6,7 @@ import threading
 from collections import Counter
 from types import SimpleNamespace
 
+import h5py
 import numpy as np
 import pytest
 
@@ -254,6 +255,23 @@ def test_arrays_that_are_equal_on_all_ranks_are_stored_once(context):
     stored = files._deduplicate({"a": [common, common], "b": [local]}, context).own
     assert sum(array.size == 9 for array in stored.values()) == (hvd.rank() == 0)
     assert sum(array.size == 5 for array in stored.values()) == 1
+
+
+@pytest.mark.ranks(1, 3)
+def test_many_small_tensors_share_a_few_datasets(shared_folder, monkeypatch):
+    monkeypatch.setattr(files, "PACKED_BYTES", 6000)
+    sizes = [0, 1500, 1501, 0, *np.random.default_rng(0).integers(1, 99, 200).tolist()]
+    # Equal on all ranks, on some ranks, and on none; some also equal each other
+    tensors = [
+        torch.full((size,), n % 50 + hvd.rank() % (1 + n % 3) / 2) for n, size in enumerate(sizes)
+    ]
+    state = hvd.State(shared_folder, tensors=[tensor.clone() for tensor in tensors])
+    with h5py.File(state.commit()) as file:
+        assert len(file) < 10
+    other = hvd.State(shared_folder, tensors=[])
+    assert other.restore() and len(other.tensors) == len(tensors)
+    assert all(map(torch.equal, other.tensors, tensors))
+    assert len({tensor.data_ptr() for tensor in other.tensors if len(tensor)}) == len(sizes) - 2
 
 
 def test_parameters_of_every_dtype_are_broadcast():

@@ -101,6 +101,9 @@ def _is_inline(value: Any) -> bool:
     return value is None or kind is bool or kind is float or (kind is str and value.isascii())
 
 
+_BUILTINS = KnownCode()
+
+
 class NodeEncoder:
     """Encodes one nested value as a tree of nodes and a list of byte arrays.
 
@@ -238,9 +241,10 @@ class NodeEncoder:
     def _dense(self, value: Any) -> nodes.TensorNode:
         # Kernels sum in memory order, so a bitwise resume needs the memory format too.
         order = list(range(value.dim()))
+        stored = value.detach()
         if not value.is_contiguous():
             order.sort(key=lambda axis: -value.stride(axis))
-        stored = value.detach().permute(order)
+            stored = stored.permute(order)
         self.arrays.append(host_bytes(stored))
         return nodes.TensorNode(
             len(self.arrays) - 1,
@@ -277,8 +281,10 @@ def can_encode(
     Args:
         with_code: Accept the functions and classes that the value refers to.
     """
+    if _is_inline(value):
+        return True
     try:
-        _Probe(is_excluded, KnownCode(value if with_code else None)).encode(value, "")
+        _Probe(is_excluded, KnownCode(value) if with_code else _BUILTINS).encode(value, "")
     except Exception:
         return False
     return True
@@ -477,7 +483,7 @@ def encode_parts(value: Any, path: str, known: KnownCode | None = None) -> list[
         CheckpointError: The value contains an object that cannot be serialized; `where` is its
             path.
     """
-    encoder = NodeEncoder(known or KnownCode())
+    encoder = NodeEncoder(known or _BUILTINS)
     tree = msgspec.msgpack.encode(encoder.encode(value, path))
     return [np.frombuffer(tree, np.uint8), *encoder.arrays]
 
@@ -498,7 +504,7 @@ def decode_parts(
     """
     try:
         tree: nodes.Node = decode_msgpack(parts[0].tobytes(), nodes.Node)
-        return NodeDecoder(parts[1:], known or KnownCode(), device).decode(tree)
+        return NodeDecoder(parts[1:], known or _BUILTINS, device).decode(tree)
     except _MALFORMED as error:
         raise _unreadable(path, error) from error
 

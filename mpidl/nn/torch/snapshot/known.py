@@ -10,8 +10,12 @@ import types
 from collections import OrderedDict, defaultdict
 from typing import Any
 
+import torch
+
 from mpidl.nn.torch.snapshot.nodes import BUILTIN_CLASSES
-from mpidl.usercode.inspection import attributes_of, is_a, is_function_or_class, items_of
+from mpidl.usercode.inspection import ATOMS, attributes_of, is_a, is_function_or_class, items_of
+
+_LEAVES = ATOMS | {torch.Tensor, torch.nn.Parameter}  # most values of a state, and without code
 
 
 def base_of(cls: type) -> type | None:
@@ -59,7 +63,8 @@ class KnownCode:
         self._copies: list[type] = []  # keeps their ids unique
         pending, seen = [initial], {}
         while pending:
-            if id(value := pending.pop()) not in seen:
+            value = pending.pop()
+            if type(value) not in _LEAVES and id(value) not in seen:
                 seen[id(value)] = value
                 pending += reversed(self._collect(value))
 
