@@ -20,7 +20,6 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.nn import CrossEntropy, Dense, Model
 from mpidl.optim import SGD
 
-WINDOW = 512  # steps that are read and shuffled together, which bounds the memory
 GLOBAL_BATCH = 128
 LEARNING_RATE = 0.05
 PIXELS = 28 * 28
@@ -52,8 +51,7 @@ def train(model: Model, reader: Reader, context: mpidl.Context, steps: int) -> N
 
     # 1. Parallel IO. The sampler assigns random blocks of the file to each rank, and the loader
     # reads only those. The global batches are the same on any number of ranks.
-    window = WINDOW if len(reader) > WINDOW * GLOBAL_BATCH else None  # None caches all samples
-    sampler = LaneSampler(len(reader), GLOBAL_BATCH, comm=context, window=window, order="blocks")
+    sampler = LaneSampler(len(reader), GLOBAL_BATCH, comm=context, order="blocks")
     loader = Loader(reader, sampler, comm=context)
     batches = (batch for epoch in itertools.count() for batch in loader.epoch(epoch))
 
@@ -104,7 +102,7 @@ def main() -> None:
 
     context = mpidl.init()
     # CuPy kernels on this rank's GPU; without a GPU, NumPy and C kernels on its cores
-    ops = mpidl.create_ops("auto", context.gpu, context.threads)
+    ops = mpidl.create_ops()
     model = Model([Dense(128, relu=True), Dense(10)], (PIXELS,), ops)
     model.parameters.initialize(0)  # the same seed on all ranks, so no broadcast is needed
     driver = choose_driver(context)

@@ -45,7 +45,7 @@ def build(args: argparse.Namespace, context: Context, division: Division | None 
     part = None
     if division is not None:
         layers, part = division.divide(layers, shape)
-    ops = create_ops("auto", context.local_rank, context.threads)
+    ops = create_ops()
     model = Model(layers, shape, ops, part=part)
     model.parameters.initialize(0)
     return model

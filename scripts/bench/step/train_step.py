@@ -55,7 +55,7 @@ def build(name: str, context: Context) -> Model:
     model = Model(
         build_layers(name, shape, classes, options),
         shape,
-        create_ops("auto", context.local_rank, context.threads),
+        create_ops(),
     )
     model.parameters.initialize(0)
     return model
