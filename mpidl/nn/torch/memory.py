@@ -20,6 +20,7 @@ KEPT = 256 << 20  # bytes: larger blocks are given back
 KEPT_IF_SHARDED = 256 << 10
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of mallopt, see malloc.h
 _OLD_MAXIMUM = 32 << 20  # up to glibc 2.34, a larger mmap threshold is rejected
+_HUGE = 4 << 20  # bytes
 _CHOSEN = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 # The top three bits of an entry of /proc/self/pagemap: present, swapped, and backed by a file
 _PAGE_KIND, _RESIDENT_FILE = 61, 0b101
@@ -53,6 +54,15 @@ def trim_heap() -> None:
     """Return the memory that malloc has kept to the operating system."""
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)
+
+
+def populate_pages(array: np.ndarray) -> None:
+    """Map the pages of uninitialized bytes now. Large arrays get huge pages, as in NumPy."""
+    if array.size >= _HUGE and hasattr(mmap, "MADV_HUGEPAGE"):  # the kernel may refuse it
+        skipped = -array.ctypes.data % mmap.PAGESIZE
+        start, size = map(ctypes.c_size_t, (array.ctypes.data + skipped, array.size - skipped))
+        ctypes.CDLL(None).madvise(start, size, mmap.MADV_HUGEPAGE)
+    array[:: mmap.PAGESIZE] = 0
 
 
 def release_mapped_pages(tensor: Any) -> None:

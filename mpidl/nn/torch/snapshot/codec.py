@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files.decoding import decode_msgpack
+from mpidl.nn.torch.memory import populate_pages
 from mpidl.nn.torch.snapshot import nodes
 from mpidl.nn.torch.snapshot.known import KnownCode, base_of, loaded_class
 from mpidl.nn.torch.snapshot.nodes import Node
@@ -333,6 +334,7 @@ class DonatedBytes(np.ndarray[Any, np.dtype[np.uint8]]):
         """Return uninitialized bytes that will be decoded `uses` times."""
         owner = torch.empty(size, dtype=torch.uint8, device="cpu")
         array = host_bytes(owner).view(cls)
+        populate_pages(array)  # all ranks at once; within broadcasts, they would take turns
         array.owner = owner
         array.uses = uses
         return array
