@@ -61,8 +61,16 @@ bench first-epoch 300 python scripts/bench/overhead/first_epoch.py
 bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
 bench writer 900 python scripts/bench/data/writer.py
-bench plain-reading 600 python scripts/bench/data/plain_peers.py reading
-bench plain-copying 600 python scripts/bench/data/plain_peers.py copying
+bench plain-reading 600 bash -c 'for size in small large; do
+    mpirun -n 2 python scripts/bench/defaults/reading.py "$size" || exit
+done'
+bench plain-loop 600 env -u OMP_NUM_THREADS bash -c 'loop=scripts/bench/defaults/loop.py
+    mpirun -n 2 python "$loop" && python "$loop"'
+bench plain-state 600 mpirun -n 2 python scripts/bench/defaults/state.py
+bench plain-commands 900 env -u OMP_NUM_THREADS \
+    python scripts/bench/defaults/commands.py tables arrays predict start
+bench tiles 600 python scripts/bench/defaults/tiles.py
+bench plain-copying 600 python scripts/bench/data/plain_peers.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench accuracy 3600 python scripts/bench/accuracy.py

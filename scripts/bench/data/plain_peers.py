@@ -1,6 +1,6 @@
-"""The first epoch, staging and `mpidl shard` beside the few lines that a user would write instead.
+"""Staging and `mpidl shard` beside the few lines that a user would write instead.
 
-    python scripts/bench/data/plain_peers.py reading|copying
+    python scripts/bench/data/plain_peers.py
 
 The data are synthetic, and TMPDIR must be on a disk. The peers check nothing. The contenders
 alternate on all cores, and the tables have medians.
@@ -22,22 +22,14 @@ from pathlib import Path
 import numpy as np
 
 import mpidl
-from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.staging.stage import stage
 from mpidl.data.storage.locations import StageConfig
-from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.files import sync, sync_tree
 
 ROUNDS = int(os.environ.get("ROUNDS", "7"))
 VOLUMES = (12, 128, 128, 128, 4), "i2"
 IMAGES = (832, 256, 256, 3), "u1"
 MAPS = (1024, 180, 360), "f4"
-READING = {  # shape, dtype, batch size, and the window of a full-size job
-    "volumes, 17 MB": (*VOLUMES, 1, 1),
-    "images, 197 kB": (*IMAGES, 8, 13),
-    "token sequences, 4 kB": ((49_152, 2049), "u2", 16, 1017),
-    "table rows, 160 B": ((1 << 20, 40), "f4", 2048, 136),
-}
 CONVERT = """
 import os, h5py, numpy
 raw = numpy.load("raw.npy", "r")
@@ -68,7 +60,7 @@ def create_data(shape: tuple[int, ...], dtype: str) -> None:
     shard("data")
 
 
-def compare(title: str, contenders: Sequence[Action], prepare: Action = bool) -> None:
+def compare(title: str, contenders: Sequence[Action], prepare: Action) -> None:
     """Print a row for a peer and mpidl. The first round only warms them up."""
     seconds = np.empty((2, 1 + ROUNDS))
     for number in range(1 + ROUNDS):
@@ -83,35 +75,6 @@ def compare(title: str, contenders: Sequence[Action], prepare: Action = bool) ->
     speedup = np.median(ours) / np.median(peer)
     rates = f"{np.median(peer):,.0f} | {np.median(ours):,.0f}"
     print(f"| {title} | {rates} | {speedup:.2f} ({low:.2f} to {high:.2f}) |", flush=True)
-
-
-def read_memmap(batch: int) -> None:
-    mapped = np.load("raw.npy", "r")
-    for rows in rng.permutation(len(mapped)).reshape(-1, batch):
-        mapped[rows]
-
-
-def read_shards(batch: int, window: int) -> None:
-    with Reader("data", verification=ChecksumPolicy(0)) as reader:  # as for a large dataset
-        sampler = LaneSampler(len(reader), batch, window=window, order="blocks")
-        with closing(Loader(reader, sampler)) as loader:
-            samples = sum(each.count for each in loader.epoch(0))
-        assert samples == len(reader)
-
-
-def evict_files() -> None:
-    for path in (Path("raw.npy"), *Path("data").iterdir()):
-        with path.open("rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def compare_reading() -> None:
-    print("| samples | from | `np.memmap`, MiB/s | mpidl, MiB/s | speedup (range) |")
-    for title, (shape, dtype, batch, window) in READING.items():
-        create_data(shape, dtype)
-        contenders = partial(read_memmap, batch), partial(read_shards, batch, window)
-        compare(f"{title} | the disk", contenders, evict_files)
-        compare(" | the page cache", contenders)
 
 
 def clear_output() -> None:
@@ -142,4 +105,4 @@ def compare_copying() -> None:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
-        {"reading": compare_reading, "copying": compare_copying}[sys.argv[1]]()
+        compare_copying()
