@@ -271,14 +271,24 @@ def choose_settings(
         return _complete(given, model, facts)
 
     facts = collect(train, test, wish, cores, validation)
+    if _takes_automatic_limits(given, facts):
+        given = merge_settings(given, {"task": {"limits": AUTO}})
     tree = _complete(given, model, facts)
     if "log" not in data and not is_code(model) and _has_wide_values(tree, train):
         tree["data"]["log"] = AUTO
         given = merge_settings(given, {"data": {"log": AUTO}})
     if "model" not in given and tree["task"]["name"] == "regression" and may_be_exact(facts):
         with suppress(MpidlError):  # the run reports invalid settings and data
-            return _choose_exact_recipe(given, facts) or tree
+            return _follow_trial(given, facts) or tree
     return tree
+
+
+def _takes_automatic_limits(given: Tree, facts: Facts) -> bool:
+    """Return whether a built-in regression on these samples gets `task.limits = "auto"`."""
+    if facts.task != "regression" or "limits" in given.get("task", {}) or given.get("privacy"):
+        return False
+    has_code = any(is_code(given.get(name, {}).get("name")) for name in ("model", "loss"))
+    return not (has_code or list_varying(facts.manifest.fields))
 
 
 def keep_stored_settings(tree: Tree, given: Tree, stored: Tree) -> Tree:
@@ -308,8 +318,8 @@ def keep_stored_settings(tree: Tree, given: Tree, stored: Tree) -> Tree:
     return tree | {name: _merge(name, kept[name], given.get(name, {})) for name in CHOSEN}
 
 
-def _choose_exact_recipe(given: Tree, facts: Facts) -> Tree | None:
-    """Return the settings with the recipe for exact data, if a trial favors it."""
+def _follow_trial(given: Tree, facts: Facts) -> Tree | None:
+    """Return the settings with the scales and the recipe that a trial favors, if there is one."""
     from mpidl.modeling.transforms.advice import find_linear_path_obstacle
     from mpidl.train.recipe_trial import try_recipes
 
@@ -322,9 +332,12 @@ def _choose_exact_recipe(given: Tree, facts: Facts) -> Tree | None:
         exact = _add_exact_recipe(given, one_rank)
         if not find_linear_path_obstacle(usual, training):
             exact["task"].setdefault("linear_path", AUTO)
-        trial = try_recipes(usual, build(exact), training)
-    if trial is None:
-        return None
+        choices = try_recipes(usual, build(exact), training)
+    if choices.log is not None:
+        logger.info(choices.describe_scales())
+        given = merge_settings(given, {"data": {"log": list(choices.log) or False}})
+    if (trial := choices.exact) is None:
+        return _complete(given, "", facts)
     logger.info(f"using {trial.describe()}")
     tree = _add_exact_recipe(given, facts, trial)
     if trial.has_linear_path:
