@@ -184,11 +184,11 @@ class ArrayWork(ChunkWork):
                 else:
                     yield outcome
 
-    def _predict(self, rows: range, arrays: Arrays) -> Computed:
+    def _predict(self, rows: range, arrays: Arrays, *, scores: bool = True) -> Computed:
         passed = Passed(self.predictor, arrays, self._batch, rows.start)
         columns = self._output_grids.restore(compute(self._outputs, passed))
         ids = self._samples.ids(rows.start, arrays) if columns else {}
-        sums = None if self._loss is None else self._score(passed, self._loss, rows)
+        sums = self._score(passed, self._loss, rows) if scores and self._loss is not None else None
         if self.watch is not None:
             self.watch.add(arrays)
         return Computed(rows, ids | columns, sums)

@@ -169,7 +169,7 @@ class VolumeWork(ArrayWork):
             if self._streams:
                 return self._predict_tiles(rows, task, is_probe=is_probe)
             with self._mapping_tiles(_repeat_first if is_probe else self._divide_tiles):
-                computed = self._predict(rows, self._read(rows))
+                computed = self._predict(rows, self._read(rows), scores=not is_probe)
             self._gridded = [name for name, array in computed.columns.items() if array.ndim > 1]
             return computed
 

@@ -43,7 +43,10 @@ def test_labels_in_another_order_are_matched_by_name(table):
     x, y, reordered = table[["a", "b"]], table[LABELS], table[LABELS[::-1]]
     run = fit(x, y, validation=(x[:30] + 1, reordered[:30]))
     assert run.evaluate(x, reordered) == run.evaluate(x, y) == run.evaluate(x, y.to_numpy())
-    assert fit(x, y, validation=(x[:30] + 1, y[:30]), output="same").metrics["loss"] == run.metrics["loss"]
+    assert (
+        fit(x, y, validation=(x[:30] + 1, y[:30]), output="same").metrics["loss"]
+        == run.metrics["loss"]
+    )
     run.fit(x, reordered, epochs=1, output="tuned", verbose=False)
     assert list(mpidl.load_model("tuned")(x, by_name=True)) == LABELS
 

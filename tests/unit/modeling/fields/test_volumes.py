@@ -1,5 +1,6 @@
 """Volumes of different sizes train on patches, and are predicted one tile at a time."""
 
+import itertools
 import json
 import tracemalloc
 from pathlib import Path
@@ -227,3 +228,18 @@ def test_a_spilled_array_equals_one_in_memory(seed, tmp_path):
         index = tuple(slice(*sorted(rng.choice(n + 1, 2, replace=False))) for n in expected.shape)
         array[index] = expected[index] = rng.normal(size=expected[index].shape)
     assert b"".join(array.read_blocks(-3)) == expected.tobytes()
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+@pytest.mark.parametrize("block", [40, 4000])
+def test_a_spilled_array_joins_tiles_in_any_order(order, block, tmp_path, monkeypatch):
+    monkeypatch.setattr("mpidl.inference.results.spilled.BLOCK_BYTES", block)
+    expected = np.random.default_rng(0).normal(size=(5, 7, 8, 2)).astype("f4")
+    array = SpilledArray(expected.shape, expected.dtype, tmp_path)
+    for corner in itertools.product(*(range(0, expected.shape[axis], 2) for axis in order)):
+        starts = [corner[order.index(axis)] for axis in range(3)]
+        index = (*(slice(start, start + 2) for start in starts), slice(None))
+        tile = expected[index].copy()
+        array[index] = tile
+        tile[...] = 0  # a model reuses its memory
+    assert b"".join(array.read_blocks()) == expected.tobytes()
