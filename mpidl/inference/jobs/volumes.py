@@ -41,7 +41,7 @@ class VolumeWork(ArrayWork):
     Predictions are read, computed and written one tile at a time. Metrics and forecasts of several
     steps need whole samples, so for them the tiles bound only the model's activations.
 
-    In the first case, the helpers of a `TileTeam` get the corner of a tile, read it, and return its
+    In the first case, the helpers of a `TileTeam` get the box of a tile, read it, and return its
     finished outputs. In the second, they get the model's inputs, and only run the model.
     """
 
@@ -215,10 +215,12 @@ class VolumeWork(ArrayWork):
             yield SampleBox(self._axes, corner, size), [kept for _, kept in parts]
 
     def _predict_tiles(self, rows: range, task: Task, *, is_probe: bool) -> Computed:
-        """Assemble a sample's outputs from those of its tiles."""
+        """Assemble a sample's outputs from the outputs of its tiles."""
         columns: dict[str, Any] = {}
         tiles = list(self._cut_tiles(task, overlaps=True))
-        requests = ({"corner": np.array(box.corner)} for box, _ in tiles)
+        requests = (
+            {"corner": np.array(box.corner), "size": np.array(box.size)} for box, _ in tiles
+        )
         map_tiles = map if is_probe or self.team is None else self.team.map
         results = map_tiles(partial(self._predict_tile, rows), requests)
         for (box, kept), parts in zip(tiles, results, strict=True):
@@ -241,9 +243,8 @@ class VolumeWork(ArrayWork):
         return Computed(rows, columns)
 
     def _predict_tile(self, rows: range, request: Message) -> Message:
-        corner = tuple(request["corner"].tolist())
-        box = SampleBox(self._axes, corner, self.predictor.task.input_shape[:-1])
-        arrays = self._volumes.read_box(rows.start, box)
+        corner, size = (tuple(request[key].tolist()) for key in ("corner", "size"))
+        arrays = self._volumes.read_box(rows.start, SampleBox(self._axes, corner, size))
         return compute(self._outputs, Passed(self.predictor, arrays, 1, rows.start))
 
     def _allocate(
