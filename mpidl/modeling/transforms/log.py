@@ -8,7 +8,12 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from mpidl.data.schema.decades import MANY_DECADES, count_decades, find_common_sign, find_round_off
+from mpidl.data.schema.decades import (
+    MANY_DECADES,
+    count_decades,
+    find_common_sign,
+    find_round_off,
+)
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.storage.mixture import Mixture
@@ -64,6 +69,11 @@ def _read_values(listed: Sequence[Channels], training: Reader | Mixture) -> dict
         for variable, column in zip(channels.names, rows.T, strict=True):
             parts[variable].append(column[np.isfinite(column)])
     return {variable: np.concatenate(columns) for variable, columns in parts.items()}
+
+
+def read_variables(task: Task, training: Reader | Mixture) -> dict[str, np.ndarray]:
+    """Return a sample of the values of each variable that `data.log` can name."""
+    return _read_values(_list_channels(task, training.manifest), training)
 
 
 def _find_sign(values: np.ndarray) -> int:
