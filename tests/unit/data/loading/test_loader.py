@@ -68,7 +68,7 @@ def test_cached_epochs_need_no_thread_and_few_file_checks(tmp_path, monkeypatch)
 
 @pytest.fixture
 def large(tmp_path, monkeypatch):
-    """A reader of more data than the default budget, which holds three windows of two steps."""
+    """Open more data than the default budget, which holds three windows of two steps."""
     monkeypatch.setattr(training, "WINDOW_BYTES", 3 * 2 * 6 * X[0].nbytes)
     with ShardWriter(tmp_path / "data") as writer:
         writer.append(x=X)

@@ -35,7 +35,7 @@ WORDS = ["cat", "a dog", "two\nlines", "two\r\nlines", 'a "quote"', "é", "1,5 m
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Blocks of some rows, and no file that one rank would read alone."""
     monkeypatch.setattr(text_blocks, "BLOCK", 32)
-    monkeypatch.setattr(text_blocks, "BLOCK_COLUMNS", 1)  # they grow as those of a wide table do
+    monkeypatch.setattr(text_blocks, "BLOCK_COLUMNS", 1)  # as for a wide table
     monkeypatch.setattr(text_scan, "_SMALL", 0)
 
 
