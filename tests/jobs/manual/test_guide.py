@@ -49,7 +49,7 @@ def test_one_rank_equals_two(terminal, settings, commands):
 
 @pytest.mark.slow
 @shows(SOLVER, "1024 samples", "epoch 20", "surrogate 0.", "diffusivity 0.", "trained 0 epochs")
-@checks(SOLVER, solver="def solve", simulate="manifest.samples", setup="job.threads")
+@checks(SOLVER, solver="def solve", simulate="manifest.samples", setup="mpidl.create_ops()")
 @checks(SOLVER, ring="mean_loss", use="rod =", invert="misfit", fleet="iterate_epochs")
 def test_from_a_solver_to_a_surrogate(terminal, solver, simulate, setup, ring, use, invert, fleet):
     terminal.save("solver.py", solver)
@@ -66,7 +66,7 @@ def test_from_a_solver_to_a_surrogate(terminal, solver, simulate, setup, ring, u
 @pytest.mark.skipif(not h5py.get_config().mpi, reason="h5py is serial")
 @checks(SOLVER, opening='driver="mpio"', test="pytest.mark.mpi", command="--with-mpi")
 def test_the_rod_with_mpi_io_and_pytest_mpi(terminal, opening, test, command):
-    excerpts = "def solve", "manifest.samples", "job.threads", "mean_loss"
+    excerpts = "def solve", "manifest.samples", "mpidl.create_ops()", "mean_loss"
     solver, simulate, setup, ring = (find_block(SOLVER, excerpt).text for excerpt in excerpts)
     terminal.save("solver.py", solver)
     expected = terminal.python(simulate, setup, ring, ranks=2)
