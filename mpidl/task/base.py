@@ -33,7 +33,7 @@ from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.losses.base import WeightedLoss, squeeze
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
-from mpidl.task.limits import Projection
+from mpidl.task.limits import LimitProjection
 from mpidl.task.log_metrics import MedianRelativeError, mark_as_log
 from mpidl.task.log_scale import LogScale
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
@@ -390,7 +390,7 @@ class Task(ABC):
         return None
 
     @property
-    def _target_limits(self) -> Projection | None:
+    def _target_limits(self) -> LimitProjection | None:
         """The last stage of a prediction, in the data's units; None without `task.limits`."""
         limits = self.spec.target.limits
         return limits.make_projection(self.dtype) if limits else None

@@ -57,7 +57,7 @@ class TargetLimits(msgspec.Struct, frozen=True):
     """The stored limits of a model.
 
     Attributes:
-        lower: For each target channel, or one for all; None if there is no such bound.
+        lower: The bound of each target channel, or one for all; None if there is no such bound.
         sums: No channel is in two of them, and each total can be reached within the bounds.
         names: The name of each entry of `lower`.
     """
@@ -109,7 +109,7 @@ class TargetLimits(msgspec.Struct, frozen=True):
         }
 
     @lru_cache(maxsize=16)  # noqa: B019 (it is read for every batch)
-    def make_projection(self, dtype: DTypeLike) -> Projection:
+    def make_projection(self, dtype: DTypeLike) -> LimitProjection:
         """Return the projection whose results keep the bounds after rounding to `dtype`."""
         lower, upper = self.bounds
         # A bound such as 0.1 is no float32, so its neighbor on the inside takes its place.
@@ -124,7 +124,7 @@ class TargetLimits(msgspec.Struct, frozen=True):
             for index, channel in enumerate(members):
                 lower[channel] = max(lows[index], group.total - np.delete(highs, index).sum())
                 upper[channel] = min(highs[index], group.total - np.delete(lows, index).sum())
-        return Projection(lower, upper, self.sums)
+        return LimitProjection(lower, upper, self.sums)
 
 
 def describe_bounds(name: str, low: float | None, high: float | None) -> str:
@@ -153,7 +153,7 @@ def _round_up(values: Doubles, dtype: DTypeLike) -> Doubles:
 
 
 @dataclass(frozen=True)
-class Projection:
+class LimitProjection:
     """Moves float64 predictions (..., channels) to the nearest ones within their limits.
 
     It first clips all channels. Each member c of a sum then becomes clip(c + shift * weight), with

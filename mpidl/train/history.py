@@ -14,6 +14,7 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.data.admission import readers_of
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import write_value
 from mpidl.files.outages import retrying
@@ -33,6 +34,8 @@ from mpidl.usercode.code import is_code
 
 # The options of built-in models that change what weights of the same shapes compute
 FUNCTION_OPTIONS = ("activation", "chosen", "groups", "heads", "pad_mode")
+
+SCANNED_SHARE = 0.1  # a run that has read less of a large dataset does not scan all of it
 
 
 def check_pretrained_start(parts: Parts) -> None:
@@ -105,21 +108,30 @@ def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context:
     context.on_root(retrying(copy), "copying the function of --open")
 
 
-def store_ranges(parts: Parts, should_stop: Callable[[], bool]) -> None:
+def store_ranges(parts: Parts, seen: int, should_stop: Callable[[], bool]) -> None:
     """Store the ranges of a table's columns, from one pass over all training rows. Collective.
 
     The run has finished, and `predict` works without ranges, so a failure is only a note.
+
+    Args:
+        seen: The number of samples that the run has trained on. If it has read only a small part of
+            a large dataset, a full pass would outlast it, so a sample of the rows is measured.
     """
     config, training, context = parts.plan.config, parts.data.train, parts.data.context
     if config.privacy.is_on or config.data.custom_splits:
         return
     if parts.task.spec.task != CUSTOM and parts.model.takes_ids:
         return
+    is_large = len(training) * training.manifest.sample_bytes > config.data.window_size[0]
+    is_sampled = seen < SCANNED_SHARE * len(training) and is_large
+    # Reading a few rows of a large dataset without block checksums would hash each of their shards.
+    if any(r.verifies_on_read and not r.manifest.shards[0].index for r in readers_of(training)):
+        return
     fields = list_table_fields(parts.task, training)
     extents = np.full((2, sum(map(count_table_columns, fields))), np.inf)
     problem = ""
     try:
-        for batch in scan_extents(fields, training, context) if fields else ():
+        for batch in scan_extents(fields, training, context) if fields and not is_sampled else ():
             np.fmin(extents, batch, out=extents)
             if should_stop():
                 problem = "the job must stop; resume the run to measure it"
@@ -133,7 +145,8 @@ def store_ranges(parts: Parts, should_stop: Callable[[], bool]) -> None:
         try:
             if any(problems):
                 raise DataError(max(problems))
-            ranges = measure_ranges(parts.task, training, extents) if fields else None
+            scanned = None if is_sampled else extents
+            ranges = measure_ranges(parts.task, training, scanned) if fields else None
             RANGES.write(Path(config.train.output), ranges)
         except Exception as error:
             logger.info(f"predictions will not check the range of their inputs: {error}")

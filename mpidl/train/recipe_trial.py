@@ -77,10 +77,10 @@ class _HeldOut:
 
     Attributes:
         names: The target of each output.
-        errors: Of the normalized predictions; NaN if the label is missing.
-        deviations: Of the normalized labels from their mean.
+        errors: The errors of the normalized predictions; NaN if the label is missing.
+        deviations: The distances of the normalized labels from their mean.
         true: The labels, in the data's units.
-        predicted: In the data's units.
+        predicted: The predictions, in the data's units.
         linear_errors: The `errors` of the linear path alone, if the recipe has one.
     """
 

@@ -77,7 +77,7 @@ class ChainOutputs(NamedTuple):
 
 
 class ChainLimits(NamedTuple):
-    """The `Projection` of `task.limits`, repeated for each point of a field.
+    """The `LimitProjection` of `task.limits`, repeated for each point of a field.
 
     Attributes:
         lower: (outputs,), possibly -inf.

@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.inference.export.graph import OperatorGraph, Value
 from mpidl.task import FieldSpec, InputSpec
-from mpidl.task.limits import FixedSum, Projection
+from mpidl.task.limits import FixedSum, LimitProjection
 from mpidl.task.log_scale import LN10, Doubles, LogScale
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, SkipSpec
 
@@ -58,8 +58,8 @@ def convert_inverse_log(graph: OperatorGraph, z: str, scale: LogScale) -> str:
     return _select_log_channels(graph, scale, graph.combine("Mul", graph.sinh(x), scale.widths), z)
 
 
-def convert_limits(graph: OperatorGraph, rows: str, limits: Projection) -> str:
-    """Repeat `Projection.apply` on a float64 tensor (points, channels)."""
+def convert_limits(graph: OperatorGraph, rows: str, limits: LimitProjection) -> str:
+    """Repeat `LimitProjection.apply` on a float64 tensor (points, channels)."""
     clipped = graph.combine("Min", graph.combine("Max", rows, limits.lower), limits.upper)
     if not limits.sums:
         return clipped
@@ -80,7 +80,7 @@ def convert_limits(graph: OperatorGraph, rows: str, limits: Projection) -> str:
 def _convert_sum(
     graph: OperatorGraph, terms: str, group: FixedSum, lower: Doubles, upper: Doubles
 ) -> str:
-    """Shift the clipped members of a sum, with as many rounds as `Projection` may need."""
+    """Shift the clipped members of a sum, with as many rounds as `LimitProjection` may need."""
     node = graph.node
     zero, one, low, high = (graph.typed_constant(n, np.float64) for n in (0, 1, lower, upper))
     ones = graph.typed_constant(np.ones((len(lower), 1)), np.float64)

@@ -90,25 +90,30 @@ def scan_extents(
 
 
 def measure_ranges(
-    task: Task, training: Reader | Mixture, extents: NDArray[np.float64]
+    task: Task, training: Reader | Mixture, extents: NDArray[np.float64] | None
 ) -> ColumnRanges:
     """Return the ranges, whose medians come from a bounded sample. Not collective.
 
     Args:
-        extents: The minimum of `scan_extents` over all batches of all ranks.
+        extents: The minimum of `scan_extents` over all batches of all ranks. Without it, the
+            limits come from the sample too.
     """
     fields = list_table_fields(task, training)
     sample = read_training_sample(task, training, [field.name for field in fields])
     batches = [arrays for _, arrays in sample]
-    ends = np.cumsum([_count_columns(field) for field in fields])
-    ranges = {}
-    for field, (lows, highs) in zip(fields, np.split(extents, ends[:-1], axis=1), strict=True):
+    ranges, start = {}, 0
+    for field in fields:
         values = np.concatenate([batch[field.name] for batch in batches], dtype=np.float64)
-        medians = np.median(values.reshape(-1, _count_columns(field)), axis=0)
-        # A column without any value has only its imputed one.
-        columns = np.fmin(lows, medians), medians, np.fmax(-highs, medians)
-        ranges[field.name] = list(map(tuple, np.transpose(columns).tolist()))
-    return ColumnRanges(ranges, is_confidential=bool(current_operation().encrypted_inputs))
+        count = _count_columns(field)
+        lows, medians, highs = np.quantile(values.reshape(-1, count), [0, 0.5, 1], axis=0)
+        if extents is not None:  # a column without any value has only its imputed one
+            minima, negated = extents[:, start : start + count]
+            lows, highs = np.fmin(minima, medians), np.fmax(-negated, medians)
+        ranges[field.name] = list(map(tuple, np.transpose([lows, medians, highs]).tolist()))
+        start += count
+    is_sampled = extents is None and len(values) < len(training)
+    tolerated = MISSED_ROWS / len(values) if is_sampled else 0.0
+    return ColumnRanges(ranges, tolerated, bool(current_operation().encrypted_inputs))
 
 
 def _find_limits(columns: list[tuple[float, float, float]]) -> NDArray[np.float64]:

@@ -28,7 +28,7 @@ class BoundCandidate:
     """A natural bound that the labels of some channels keep.
 
     Attributes:
-        name: Of these channels.
+        name: The name of these channels.
         slack: How far round-off may take a label beyond the bound.
         is_pressed: Whether enough labels are close to the bound to show that it is a limit.
     """
@@ -58,7 +58,7 @@ class SumCandidate:
         return not (abs(rows[:, self.channels].sum(axis=1) - self.total) > self.slack).any()
 
 
-def find_bounds(name: str, values: Doubles) -> Iterator[BoundCandidate]:
+def find_natural_bounds(name: str, values: Doubles) -> Iterator[BoundCandidate]:
     """Yield the tightest natural bound on each side of a target's values, if there is one."""
     values = values[np.isfinite(values)]
     if len(values) < MIN_ROWS:

@@ -19,7 +19,12 @@ from mpidl.log import logger
 from mpidl.messages import list_names
 from mpidl.modeling.fields.channels import name_target_channels, select_named
 from mpidl.modeling.fields.survey import read_all, read_survey
-from mpidl.modeling.limits.candidates import BoundCandidate, SumCandidate, find_bounds, find_sums
+from mpidl.modeling.limits.candidates import (
+    BoundCandidate,
+    SumCandidate,
+    find_natural_bounds,
+    find_sums,
+)
 from mpidl.task import AUTO, Task
 from mpidl.task.limit_counts import count_beyond, refuse_many_beyond
 from mpidl.task.limits import LIMITS, FixedSum, Limit, TargetLimits
@@ -76,7 +81,9 @@ def list_candidates(
 ) -> tuple[list[BoundCandidate], list[SumCandidate]]:
     """Return the limits that the result of `read_label_rows` keeps."""
     channels = _locate(names)
-    bounds = [each for name in channels for each in find_bounds(name, rows[:, channels[name]])]
+    bounds = [
+        each for name in channels for each in find_natural_bounds(name, rows[:, channels[name]])
+    ]
     return bounds, find_sums(names, rows) if len(channels) == len(names) else []
 
 

@@ -12,7 +12,7 @@ import mpidl
 from mpidl.errors import CheckpointError, ConfigError, DataError
 from mpidl.modeling.fields import survey
 from mpidl.modeling.limits import setting
-from mpidl.modeling.limits.candidates import find_bounds, find_sums
+from mpidl.modeling.limits.candidates import find_natural_bounds, find_sums
 from tests.support.raising import raises
 from tests.support.requirements import needs_torch
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
@@ -153,7 +153,7 @@ def test_very_many_labels_are_not_read(monkeypatch):
     ],
 )
 def test_pressed_bounds(values, expected):
-    assert [(b.side, b.value) for b in find_bounds("y", values) if b.is_pressed] == expected
+    assert [(b.side, b.value) for b in find_natural_bounds("y", values) if b.is_pressed] == expected
 
 
 @pytest.mark.parametrize("seed", range(8))

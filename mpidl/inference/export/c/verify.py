@@ -27,7 +27,7 @@ from mpidl.log import logger
 from mpidl.nn.verify.compare import FLOAT32_TOLERANCE, Batch
 from mpidl.task import Task
 from mpidl.task.custom_loss import CustomLossTask
-from mpidl.task.limits import Projection
+from mpidl.task.limits import LimitProjection
 from mpidl.task.regression import Regression
 from mpidl.task.transforms import find_imputed
 
@@ -195,7 +195,7 @@ def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
 
 
 def _bound_sums(
-    task: Regression, limits: Projection, outputs: Floats, margin: float
+    task: Regression, limits: LimitProjection, outputs: Floats, margin: float
 ) -> list[Floats]:
     """Return `_bound` for a task with fixed sums, whose members pass errors on to each other."""
     ends = [task._denormalize(outputs + error) for error in (-margin, margin)]
