@@ -28,7 +28,7 @@ class Gather(NamedTuple):
 
 
 @dataclass(eq=False)
-class RowSlot:
+class ResultSlot:
     """A step, with the memory of its results.
 
     Attributes:
@@ -75,7 +75,7 @@ class RowLayout:
 
     def __init__(self, graph: DenseGraph, panel: int) -> None:
         self.panel = panel
-        self.slots: list[RowSlot] = []
+        self.slots: list[ResultSlot] = []
         addresses = np.empty(graph.size, np.int64)
         for operation, operands, results in graph.list_needed_steps():
             placed = [self._prepare(operation, addresses[ids]) for ids in operands]
@@ -83,7 +83,7 @@ class RowLayout:
         self.outputs = addresses[graph.outputs[None]]
         if not self._has_rows(self.outputs):
             self.outputs = self._gather(self.outputs)
-        self.last_readers: dict[RowSlot, RowSlot | None] = {self.slots[0]: None}
+        self.last_readers: dict[ResultSlot, ResultSlot | None] = {self.slots[0]: None}
         for reader in self.slots:
             for operand in reader.operands:
                 self.last_readers |= dict.fromkeys(self.find_slots(operand), reader)
@@ -94,7 +94,7 @@ class RowLayout:
         starts = [slot.virtual for slot in self.slots]
         return np.asarray(np.searchsorted(starts, addresses, "right") - 1)
 
-    def find_slots(self, addresses: Ids) -> list[RowSlot]:
+    def find_slots(self, addresses: Ids) -> list[ResultSlot]:
         return [self.slots[index] for index in np.unique(self._locate(addresses))]
 
     def resolve(self, addresses: Ids) -> Ids:
@@ -108,7 +108,7 @@ class RowLayout:
         points, units = shape
         virtual = self.slots[-1].virtual + self.slots[-1].size if self.slots else 0
         pitch = units + -units % self.panel
-        self.slots.append(RowSlot(operation, operands, points, units, pitch, virtual))
+        self.slots.append(ResultSlot(operation, operands, points, units, pitch, virtual))
         return self.slots[-1].results
 
     def _gather(self, addresses: Ids) -> Ids:
@@ -149,7 +149,7 @@ class RowLayout:
 
     def _allocate(self) -> int:
         """Give each slot the first gap that is large enough, and return the length of the row."""
-        live: list[RowSlot] = []
+        live: list[ResultSlot] = []
         for slot in self.slots:
             for other in sorted(live, key=lambda each: each.start):
                 if slot.start + slot.size > other.start:

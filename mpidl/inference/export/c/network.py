@@ -23,7 +23,7 @@ from mpidl.inference.chain.graph import (
     Standardization,
 )
 from mpidl.inference.export.c.arrays import format_array, format_constant
-from mpidl.inference.export.c.layout import Gather, RowLayout, RowSlot, measure_strides
+from mpidl.inference.export.c.layout import Gather, ResultSlot, RowLayout, measure_strides
 
 PANEL_BYTES = 64  # the widest vector
 TILE_ROWS = 6  # six rows of two vectors fill the 16 registers of AVX2
@@ -80,18 +80,18 @@ class NetworkCode:
         self._dtype = dtype
         self._numbers = 0
         self._names: dict[tuple[tuple[int, ...], bytes], str] = {}
-        self._kept: dict[RowSlot, int] = {}
+        self._kept: dict[ResultSlot, int] = {}
         for slot in layout.slots[1:]:
             self.backward[:0] = [*self._clear_gradients(slot), *self._write_step(slot)]
         seed = f"for (int k = 0; k < OUTPUTS; k++) g[{self.result} + k] = (real)dy[k];"
         self.backward[:0] = [*self._clear_gradients(None), seed]
 
-    def _clear_gradients(self, reader: RowSlot | None) -> list[str]:
+    def _clear_gradients(self, reader: ResultSlot | None) -> list[str]:
         """Return the statements that start the gradients to which this reader adds first."""
         slots = (slot for slot, last in self.layout.last_readers.items() if last is reader)
         return [f"clear(g + {slot.start}, {slot.size});" for slot in slots]
 
-    def _write_step(self, slot: RowSlot) -> list[str]:
+    def _write_step(self, slot: ResultSlot) -> list[str]:
         """Add the forward pass of a step, and return its backward pass."""
         match operation := slot.operation:
             case Matmul():
@@ -160,22 +160,22 @@ class NetworkCode:
         return f"load({self._define(kind, padded)} + {padded.shape[1]} * p + j)"
 
     # --- elementwise steps ---
-    def _map(self, slot: RowSlot, expression: str, macro: str = "MAP") -> None:
+    def _map(self, slot: ResultSlot, expression: str, macro: str = "MAP") -> None:
         y = self._at(slot.results)
         self.forward.append(f"{macro}({slot.points}, {slot.units}, {y}, {expression})")
 
-    def _pull(self, slot: RowSlot, operand: Ids, factor: str = "") -> str:
+    def _pull(self, slot: ResultSlot, operand: Ids, factor: str = "") -> str:
         gradient = f"GRADIENT({self._at(slot.results)}){factor and ' * '}{factor}"
         return f"PULL({slot.points}, {slot.units}, {self._at(operand)}, {gradient})"
 
-    def _write_scaling(self, slot: RowSlot, scaling: Scaling) -> list[str]:
+    def _write_scaling(self, slot: ResultSlot, scaling: Scaling) -> list[str]:
         (x,) = slot.operands
         factor = self._load_constant("gain", scaling.factor)
         shift = f" + {self._load_constant('shift', scaling.shift)}" if scaling.shift.any() else ""
         self._map(slot, f"VALUE({self._at(x)}) * {factor}{shift}")
         return [self._pull(slot, x, factor)]
 
-    def _write_binary(self, slot: RowSlot, binary: Binary) -> list[str]:
+    def _write_binary(self, slot: ResultSlot, binary: Binary) -> list[str]:
         a, b = slot.operands
         if binary.operator == "gate":
             self._map(slot, f"CHOOSE(VALUE({self._at(a)}) > all(0), VALUE({self._at(b)}), all(0))")
@@ -186,7 +186,7 @@ class NetworkCode:
             return [self._pull(slot, a), self._pull(slot, b)]
         return [self._pull(slot, x, f"SAVED({self._keep_rows(y)})") for x, y in ((a, b), (b, a))]
 
-    def _write_function(self, slot: RowSlot, function: Nonlinearity | Elementary) -> list[str]:
+    def _write_function(self, slot: ResultSlot, function: Nonlinearity | Elementary) -> list[str]:
         (x,) = slot.operands
         slopes = _format_address(self._reserve(slot.size), slot.pitch if slot.points > 1 else 0)
         head = f"{slot.points}, {slot.units}, {slopes}"
@@ -213,7 +213,7 @@ class NetworkCode:
         return ["leaky", *map(repr, np.clip(function.arguments[1:], -largest, largest).tolist())]
 
     # --- other steps ---
-    def _write_matmul(self, slot: RowSlot, matmul: Matmul) -> list[str]:
+    def _write_matmul(self, slot: ResultSlot, matmul: Matmul) -> list[str]:
         (x,) = slot.operands
         inputs, units = matmul.weight.shape
         panels = self._pad(matmul.weight).reshape(inputs, -1, self.layout.panel).swapaxes(0, 1)
@@ -235,7 +235,7 @@ class NetworkCode:
             )
         return [f"{loop}pull_dense(&{layer}, g + {y}, g + {source});"]
 
-    def _write_by_row(self, slot: RowSlot, operation: Standardization | RowSoftmax) -> list[str]:
+    def _write_by_row(self, slot: ResultSlot, operation: Standardization | RowSoftmax) -> list[str]:
         x, y = self._at(slot.operands[0]), self._at(slot.results)
         loop = f"FOR_POINTS({slot.points})"
         if isinstance(operation, Standardization):
@@ -253,7 +253,7 @@ class NetworkCode:
         kept = self._keep_rows(slot.results)
         return [f"{loop} pull_{name}({form}, saved + {kept}, g + {y}, g + {x}{pulled});"]
 
-    def _write_contraction(self, slot: RowSlot) -> list[str]:
+    def _write_contraction(self, slot: ResultSlot) -> list[str]:
         self.parts.add("contract")
         sizes = f"{slot.units}, {slot.operands[0].shape[1]}"
         values, gradients, saved = [], [], []
@@ -269,7 +269,7 @@ class NetworkCode:
         pairs = zip(gradients, reversed(saved), strict=True)
         return [f"pull_contract({sizes}, {dx}, {other}, g + {slot.start});" for dx, other in pairs]
 
-    def _write_gather(self, slot: RowSlot) -> list[str]:
+    def _write_gather(self, slot: ResultSlot) -> list[str]:
         self.parts.add("gather")
         sources = self.layout.resolve(slot.operands[0])
         table = self._define("sources", sources)
