@@ -4,6 +4,6 @@
 
 Concepts and the modules that own them:
 
-* Limits on nesting and text length: `limits.py`.
+* Limits on the length of text: `limits.py`.
 * A record as tokens or pixels; chat templates: `processor.py`.
 """

@@ -18,10 +18,11 @@ import numpy as np
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.files.nesting import find_nesting_problem
 from mpidl.files.weight_index import read_json_config
 from mpidl.log import logger
 from mpidl.pretrained.folder import ModelFolder, loading, open_folder, unsupported_model
-from mpidl.pretrained.limits import SHORT_TEXT, clip_text, find_nesting_problem, find_shorter
+from mpidl.pretrained.limits import SHORT_TEXT, clip_text, find_shorter
 from mpidl.usercode.stored_models import stored_folder
 
 ModelKind = Literal["embedding", "classification", "causal", "seq2seq"]

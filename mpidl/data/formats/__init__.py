@@ -37,16 +37,13 @@ from mpidl.data.sources.grids.aligning import (
     find_moved_fixed_axes,
     report_joined,
 )
-from mpidl.data.sources.labels import (
-    doubtful_words,
-    real_labels,
-)
+from mpidl.data.sources.labels import doubtful_words, real_labels
+from mpidl.data.sources.layout.cf_times import counts_360_day_months
 from mpidl.data.sources.layout.origins import with_places
 from mpidl.data.sources.questions import or_opener, suggest_opener
 from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files, require_existing
-from mpidl.data.sources.variables import counts_360_day_months
 from mpidl.data.storage.arrays.unwritten import LostRows, LostSamples
 from mpidl.data.storage.hdf5 import has_writer, is_hdf5
 from mpidl.data.tables.folders import is_table_folder

@@ -38,12 +38,12 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.array_files import PARTS
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.hdf5_discovery import field_names
+from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds
 from mpidl.data.sources.layout.dates import Times, read_step_times
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces, is_id_name
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import Roles, Source, name_files
-from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.arrays.unwritten import LOST, note_unwritten
 from mpidl.data.storage.described.slices import SliceReader, to_class_name

@@ -23,8 +23,7 @@ from mpidl.data.sources.grids.pairing import pair_rows
 from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.selection import without_fields
-from mpidl.data.sources.series_order import read_column
-from mpidl.data.sources.source import Source, drop_known_names, name_files, read_values
+from mpidl.data.sources.source import Source, drop_known_names, name_files, read_column, read_values
 from mpidl.errors import DataError
 from mpidl.messages import list_names
 

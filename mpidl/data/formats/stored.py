@@ -31,10 +31,10 @@ from mpidl.data.schema.plan import OPEN, Role, SeriesPlan
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.grids.aligning import align_and_pick
 from mpidl.data.sources.labels import real_labels, without_missing
+from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds
 from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import NO_ROLES, Roles, Source, name_files
-from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.verification import ChecksumPolicy

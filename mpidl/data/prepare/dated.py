@@ -27,9 +27,9 @@ from mpidl.data.sources.layout.dates import (
 )
 from mpidl.data.sources.layout.picking import describe_axes, list_axis_names
 from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
-from mpidl.data.sources.series_order import find_clock, read_column, read_times
+from mpidl.data.sources.series_order import find_clock, read_times
 from mpidl.data.sources.series_runs import is_time_name, number_steps
-from mpidl.data.sources.source import Source, read_keys
+from mpidl.data.sources.source import Source, read_column, read_keys
 from mpidl.errors import ConfigError, DataError
 
 

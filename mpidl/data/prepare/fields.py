@@ -28,8 +28,8 @@ from mpidl.data.schema.moments import Moments, find_unmarked_range, statistics_o
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
+from mpidl.data.schema.windows import past_name
 from mpidl.data.sources.questions import IMPUTE, or_opener, suggest_option
-from mpidl.data.sources.series_windows import past_name
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.log import logger

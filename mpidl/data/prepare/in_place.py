@@ -12,21 +12,17 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from mpidl.data.prepare.fields import infer_fields
+from mpidl.data.prepare.written_source import with_source_grids
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import SampleBlocks, SampleTable
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.manifest import (
-    Manifest,
-    Shard,
-    new_manifest,
-)
+from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.schema.sequences import IntSequence, pack_column
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.data.sources.hdf5_discovery import absolute_path
 from mpidl.data.sources.selection import subset
-from mpidl.data.sources.series_windows import with_source_grids
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.chunks import ChunkLayout, repack_command
 from mpidl.data.storage.hdf5 import open_file, trusted_dataset

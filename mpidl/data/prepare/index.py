@@ -40,17 +40,12 @@ from mpidl.data.prepare.source_checks import (
     refuse_mismatches,
 )
 from mpidl.data.prepare.writer import write_origins
+from mpidl.data.prepare.written_source import with_windows
 from mpidl.data.schema.field import Arrays, Field
-from mpidl.data.schema.manifest import (
-    Manifest,
-    Shard,
-    save_manifest,
-    stored_fields,
-)
+from mpidl.data.schema.manifest import Manifest, Shard, save_manifest, stored_fields
 from mpidl.data.schema.missing import MissingValues, with_nan
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.plan_options import write_option
-from mpidl.data.sources.series_windows import with_windows
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.arrays.shard_index import index_file_name, write_index_file
 from mpidl.data.storage.described.origins_file import with_origins

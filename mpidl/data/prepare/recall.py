@@ -15,11 +15,12 @@ from mpidl.comm.context import together
 from mpidl.data.formats import open_source
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, ArrayPlan, FileOption, FilePlan, ReadingPlan
+from mpidl.data.schema.windows import past_name
 from mpidl.data.sources.array_files import choose_part
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.samples import pad_ragged, with_variable_axes
 from mpidl.data.sources.selection import narrowed
-from mpidl.data.sources.series_windows import Windows, cut_series, past_name
+from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError

@@ -24,7 +24,7 @@ from mpidl.data.records.reader import (
 from mpidl.data.records.record import UNDECODABLE_RECORD, FileRecord, record_kind
 from mpidl.data.tables.text.content import TextBytes
 from mpidl.errors import DataError
-from mpidl.pretrained.limits import JsonStructure, find_nesting_problem
+from mpidl.files.nesting import JsonStructure, find_nesting_problem
 
 _MALFORMED = "is malformed JSON"
 _ARRAY = re.compile(rb"\s*\[(?=\s*[{\]])")

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from mpidl.data.records.record import FileRecord
 from mpidl.errors import ConfigError, DataError
+from mpidl.files.nesting import find_nesting_problem
 from mpidl.messages import list_names
-from mpidl.pretrained.limits import find_nesting_problem
 from mpidl.storage import current_operation
 
 INPUTS = ("text", "text_pair", "prompt", "completion", "messages", "label")

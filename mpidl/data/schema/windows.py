@@ -131,3 +131,8 @@ class WindowCutter:
         shifts = (ends - begins).cumsum() - ends
         ranges = list(zip(begins.tolist(), ends.tolist(), strict=True))
         return ranges, starts + shifts[begins.searchsorted(starts, "right") - 1]
+
+
+def past_name(label: str) -> str:
+    """Return the name of the feature that holds the past of a label."""
+    return f"{label}_past"

@@ -23,7 +23,7 @@ from mpidl.data.sources.layout.named_steps import NAME_CLOCK, order_blocks, read
 from mpidl.data.sources.layout.places import TRAJECTORY
 from mpidl.data.sources.layout.skipped_steps import usual_interval
 from mpidl.data.sources.questions import suggest_opener, suggest_option
-from mpidl.data.sources.source import Source, locate_sample, read_keys
+from mpidl.data.sources.source import Source, locate_sample, read_column, read_keys
 from mpidl.errors import DataError, nearest
 
 COMPARED_PAIRS = 16  # of rows with the same time, which may be duplicates
@@ -137,16 +137,6 @@ def read_times(source: Source, clock: Sequence[str], where: str) -> NDArray[Any]
         if part in parts:
             times += (parts[part] - (part == "day")) * seconds
     return times
-
-
-def read_column(source: Source, name: str) -> NDArray[Any] | None:
-    """Return the values of a column, or None if there is no such column."""
-    if source.values is None:
-        return None
-    try:
-        return source.values(name)
-    except KeyError:
-        return None
 
 
 def is_steady(values: NDArray[Any], inside: Any = slice(None)) -> bool:

@@ -12,15 +12,13 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.prepare.written_source import describe_windows, name_window_axes
 from mpidl.data.schema.axes import PAST
-from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
+from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
 from mpidl.data.schema.grid_comparison import is_same_step
-from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.missing import stand_ins
-from mpidl.data.schema.plan import OPEN, AxisNames, GapRule, ReadingPlan, SeriesPlan
+from mpidl.data.schema.plan import OPEN, GapRule, ReadingPlan, SeriesPlan
 from mpidl.data.schema.ranges import Indices, expand_ranges
-from mpidl.data.schema.windows import StoredWindows
-from mpidl.data.sources.grids.aligning import describe_grids
+from mpidl.data.schema.windows import past_name
 from mpidl.data.sources.layout.dates import read_clock
 from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
 from mpidl.data.sources.layout.skipped_steps import (
@@ -30,7 +28,7 @@ from mpidl.data.sources.layout.skipped_steps import (
     usual_interval,
 )
 from mpidl.data.sources.layout.trajectories import as_time_steps
-from mpidl.data.sources.selection import reordered, subset, without_fields
+from mpidl.data.sources.selection import reordered, subset
 from mpidl.data.sources.series_gaps import (
     LONG,
     NO_GAPS,
@@ -48,100 +46,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
 
-WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
 MIN_KEPT = 0.2  # the fraction of the windows that missing steps must leave in a new dataset
-MAX_GROWTH = 1.25  # larger samples are stored expanded only up to this multiple of their steps
-
-
-class WrittenSource(NamedTuple):
-    """How a source is written to disk: as samples, or as the time steps of its sliding windows.
-
-    Attributes:
-        source: The rows to write: the samples, or their time steps.
-        windows: The samples' positions if time steps are written, otherwise None.
-        samples: The windows, if time steps are written.
-    """
-
-    source: Source
-    windows: StoredWindows | None = None
-    samples: Source | None = None
-
-    @staticmethod
-    def of(source: Source) -> WrittenSource:
-        """Choose to write time steps if the samples are large, overlapping windows."""
-        if source.cut is None or source.samples < 2:
-            return WrittenSource(source)
-        numbers, windows = source.cut.cover()
-        steps = without_fields(subset(source.cut.steps, numbers), windows.copies or ())
-        sizes = {name: field.sample_bytes for name, field in source.cut.steps.fields.items()}
-        sample = sum(size * len(windows.offsets(name)) for name, size in sizes.items())
-        step = sum(size for name, size in sizes.items() if name not in (windows.copies or ()))
-        if sample * source.samples <= max(WHOLE_BYTES, MAX_GROWTH * step * steps.samples):
-            return WrittenSource(source)
-        return WrittenSource(replace(steps, notes=source.notes, plan=source.plan), windows, source)
-
-    def complete(self, manifest: Manifest) -> Manifest:
-        """Convert the manifest of the written rows into the manifest of the samples."""
-        manifest = with_source_grids(manifest, self.samples or self.source)
-        if self.windows is None:
-            return manifest
-        return with_windows(manifest, self.windows, missing=self.source.missing)
-
-
-def with_source_grids(manifest: Manifest, samples: Source) -> Manifest:
-    """Return the manifest with the grids of its samples, if they have any."""
-    has_grids = any("grid" in known for known in samples.metadata.values())
-    if not has_grids or (grids := describe_grids(samples)) is None:
-        return manifest
-    stored = grids.excerpt(grids.fields)
-    return msgspec.structs.replace(manifest, grids=stored)
-
-
-def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> Manifest:
-    """Convert a manifest of time steps into the manifest of sliding windows over them.
-
-    Args:
-        missing: Whether missing feature values are imputed.
-    """
-    fields = dict(steps.fields)
-    for name, origin in (windows.copies or {}).items():
-        fields[name] = _past_field(origin, fields[origin], missing=missing)
-    settings = _describe_windows(windows.frames, windows.ahead if windows.labels else None)
-    for name in windows.features:
-        fields[name] = msgspec.structs.replace(
-            fields[name],
-            shape=(windows.frames, *fields[name].shape),
-            reference={**(fields[name].reference or {}), **settings},
-            axis_names=_with_time(fields[name]),
-        )
-    return msgspec.structs.replace(steps, fields=fields, samples=windows.samples, windows=windows)
-
-
-def _with_time(step: Field) -> AxisNames:
-    """Return the axis names of a window over a field."""
-    other: AxisNames = ("other",)
-    return ("time", *(step.axis_names or other * len(step.shape)))
-
-
-def _past_field(name: str, label: Field, *, missing: bool) -> Field:
-    """Return one step of the feature that holds the past of a continuous label."""
-    return msgspec.structs.replace(
-        label,
-        role="feature",
-        reference={**(label.reference or {}), PAST: name},
-        missing=stand_ins(label, label.statistics) if missing and label.statistics else (),
-        present=1.0,
-    )
-
-
-def _describe_windows(frames: int, ahead: int | None) -> Reference:
-    """Return the attributes of a feature from which `Windows.known` reads its settings."""
-    return {"frames": float(frames)} | ({} if ahead is None else {"ahead": float(ahead)})
-
-
-def past_name(label: str) -> str:
-    """Return the name of the feature that holds the past of a label."""
-    return f"{label}_past"
 
 
 class Windows(NamedTuple):
@@ -464,14 +369,14 @@ def _described(source: Source, cut: WindowedSeries, steps: Steps) -> Source:
     """Return a `Source` of the windows `cut`, each of which has the number of its last row."""
     rows = steps.list_rows()[cut.firsts + cut.frames - 1]
     clock = np.arange(float(steps.stops[-1])) if steps.times is None else steps.times
-    settings = _describe_windows(cut.frames, cut.ahead if "label" in cut.roles.values() else None)
+    settings = describe_windows(cut.frames, cut.ahead if "label" in cut.roles.values() else None)
     known: dict[str, FieldMetadata] = {
         name: {"reference": {**source.metadata.get(name, {}).get("reference", {}), **settings}}
         for name, role in cut.roles.items()
         if role == "feature"
     }
     for name, entry in known.items():
-        entry["axis_names"] = _with_time(source.fields[name])
+        entry["axis_names"] = name_window_axes(source.fields[name])
     values = source.values
     plan = None if source.plan is None else msgspec.structs.replace(source.plan, series=steps.plan)
     return source.with_metadata(

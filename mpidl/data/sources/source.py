@@ -633,3 +633,13 @@ def rank_range(count: int, context: Context | None) -> range:
 def gather_ranks(context: Context | None, value: Any, kind: type[T]) -> list[T]:
     """All-gather `value`; without a context, the result holds only `value`. Collective."""
     return [value] if context is None else context.allgather_object(value, kind)
+
+
+def read_column(source: Source, name: str) -> NDArray[Any] | None:
+    """Return the values of a column, or None if there is no such column."""
+    if source.values is None:
+        return None
+    try:
+        return source.values(name)
+    except KeyError:
+        return None

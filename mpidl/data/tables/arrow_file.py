@@ -27,7 +27,7 @@ from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import ROWS, StoredTable, unique_names
 from mpidl.data.tables.text.content import TextBytes, open_bytes
 from mpidl.errors import DataError
-from mpidl.pretrained.limits import find_nesting_problem
+from mpidl.files.nesting import find_nesting_problem
 from mpidl.storage import is_sealed
 from mpidl.storage.reading import open_plaintext
 

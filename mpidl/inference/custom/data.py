@@ -16,11 +16,11 @@ from mpidl.data.admission import open_signed
 from mpidl.data.aligned import align_reader
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.prepare.fields import infer_fields
+from mpidl.data.prepare.written_source import describe_grids
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.field import check_field_units
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA
-from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError

@@ -18,6 +18,7 @@ from mpidl.data.admission import open_signed
 from mpidl.data.aligned import align_manifest, align_reader
 from mpidl.data.opener.file import find_results
 from mpidl.data.prepare.recall import open_as_planned
+from mpidl.data.prepare.written_source import describe_grids
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.field import Arrays, Field, check_projections, refuse_other
@@ -28,7 +29,7 @@ from mpidl.data.schema.manifest import load_manifest, new_manifest, require_dens
 from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
-from mpidl.data.sources.grids.aligning import align_with_model, check_planned_step, describe_grids
+from mpidl.data.sources.grids.aligning import align_with_model, check_planned_step
 from mpidl.data.sources.labels import respell_classes
 from mpidl.data.sources.questions import suggest_opener
 from mpidl.data.sources.selection import order_columns

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any, ClassVar
 
 from mpidl.errors import UNDECODABLE, MpidlError
-from mpidl.pretrained.limits import find_nesting_problem
+from mpidl.files.nesting import find_nesting_problem
 
 TIMED_OUT = "server.worker_timeout"  # in the message for a request that clients must not repeat
 

@@ -1,6 +1,5 @@
-"""Limits on nesting, and long texts against the tokenizer's own truncation."""
+"""Long texts against the tokenizer's own truncation."""
 
-import json
 from itertools import product
 
 import numpy as np
@@ -11,18 +10,6 @@ from mpidl.pretrained import limits
 from mpidl.pretrained.processor import Processor, ProcessorSettings
 from tests.support.raising import raises
 from tests.support.tiny_models import WORDS, make_tokenizer
-
-
-@pytest.mark.parametrize("block", [7, 1 << 18])
-@pytest.mark.parametrize("depth", [limits.MAX_DEPTH, limits.MAX_DEPTH + 1])
-def test_nesting_is_counted_outside_strings(monkeypatch, block, depth):
-    monkeypatch.setattr(limits, "_BLOCK", block)
-    value = "[" * 200
-    for _ in range(depth):
-        value = {'"]\\': value}
-    assert bool(limits.find_nesting_problem(json.dumps(value).encode())) == (
-        depth > limits.MAX_DEPTH
-    )
 
 
 @pytest.mark.slow

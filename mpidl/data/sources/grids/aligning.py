@@ -37,20 +37,6 @@ from mpidl.data.sources.source import Source, name_files
 from mpidl.errors import DataError
 
 
-def describe_grids(source: Source) -> StoredGrids | None:
-    """Return the grids of a source's fields and its time step; None if it has neither."""
-    names = sorted(source.fields, key=lambda name: source.fields[name].role != "label")
-    grids = {name: grid for name in names if any((grid := source.grid(name)).names)}
-    step = 0.0
-    is_dated = False
-    if source.places and source.places.windows and not (source.plan or OPEN).columns:
-        step = source.places.windows.interval
-        is_dated = bool(source.places.calendar)
-    if not (grids or step):
-        return None
-    return StoredGrids(step=step, is_dated=is_dated).with_fields(grids)
-
-
 def report_joined(source: Source) -> Source:
     """Return the source with the warnings on the files that its importer has concatenated."""
     return source.with_notes(text for each in _list_joined(source) for text in each.warnings)

@@ -15,8 +15,8 @@ from mpidl.data.schema.grid import GridCoordinate
 from mpidl.data.schema.grid_comparison import write_coordinate
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds
 from mpidl.data.sources.source import Source
-from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.errors import MpidlError
 from mpidl.extras import load_extra
 

@@ -12,14 +12,9 @@ from numpy.typing import NDArray
 from mpidl.data.schema.plan import ReadingPlan, SeriesPlan
 from mpidl.data.sources.hdf5_attributes import read_attributes
 from mpidl.data.sources.hdf5_discovery import NO_NUMBERS, ExaminedFile
-from mpidl.data.sources.variables import calendar_of, to_seconds
+from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
-from mpidl.data.storage.hdf5 import (
-    is_record,
-    kind_of,
-    open_file,
-    trusted_dataset,
-)
+from mpidl.data.storage.hdf5 import is_record, kind_of, open_file, trusted_dataset
 from mpidl.files import reading
 
 

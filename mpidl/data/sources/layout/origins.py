@@ -26,8 +26,7 @@ from mpidl.data.sources.layout.places import (
     is_id_name,
 )
 from mpidl.data.sources.layout.skipped_steps import SKIP, select_missing_rows
-from mpidl.data.sources.series_order import read_column
-from mpidl.data.sources.source import Source, read_values
+from mpidl.data.sources.source import Source, read_column, read_values
 from mpidl.errors import MpidlError
 from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.log import logger

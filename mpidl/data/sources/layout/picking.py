@@ -15,12 +15,9 @@ from mpidl.data.schema.grid_comparison import find_order, is_reordered
 from mpidl.data.schema.plan import OPEN, AxisPick, ReadingPlan, has_selection
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.layout.positions import (
-    SelectableDimension,
-    find_positions,
-)
+from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds
+from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
 from mpidl.data.sources.source import Source
-from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.errors import DataError
 
 

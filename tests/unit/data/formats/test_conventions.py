@@ -10,7 +10,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data.formats import open_source
-from mpidl.data.sources.variables import to_seconds
+from mpidl.data.sources.layout.cf_times import to_seconds
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.tables.hdf5_table import Hdf5Table
 from mpidl.data.tables.pandas_names import read_pickled_names

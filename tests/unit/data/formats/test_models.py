@@ -12,8 +12,8 @@ import pytest
 
 from mpidl.data.formats import open_source
 from mpidl.data.sources.hdf5_discovery import examine
+from mpidl.data.sources.layout.cf_times import to_seconds
 from mpidl.data.sources.series_order import order_steps
-from mpidl.data.sources.variables import to_seconds
 
 pytestmark = pytest.mark.ci
 

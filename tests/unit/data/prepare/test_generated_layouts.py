@@ -7,7 +7,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
-from mpidl.data.sources import series_windows
+from mpidl.data.prepare import written_source
 from mpidl.data.storage.described.origins_file import load_origins
 from tests.support.data.generated_layouts import draw_layout
 
@@ -37,7 +37,7 @@ def read_samples(folder):
 def test_samples_match_h5py(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     if seed % 2:
-        monkeypatch.setattr(series_windows, "WHOLE_BYTES", 0)
+        monkeypatch.setattr(written_source, "WHOLE_BYTES", 0)
     layout = draw_layout(seed)
     print(*layout.arguments)
     orders = []

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
+from mpidl.data.prepare import written_source
 from mpidl.data.schema import views
 from mpidl.data.schema.field import Part
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.sources import series_windows
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 
@@ -96,7 +96,7 @@ def test_index_and_shard_agree_on_two_series(monkeypatch):
     options = f"a.nc b.nc {FORECAST} --missing mean"
     expanded = read_all(f"shard {options}")
     expected = load_manifest("set")
-    monkeypatch.setattr(series_windows, "WHOLE_BYTES", 0)
+    monkeypatch.setattr(written_source, "WHOLE_BYTES", 0)
     for command in ("index", "shard"):
         np.testing.assert_equal(read_all(f"{command} {options}"), expanded)
         manifest = load_manifest("set")

@@ -9,15 +9,12 @@ import numpy as np
 import pytest
 
 from mpidl.comm.context import Context
+from mpidl.data.prepare import written_source
 from mpidl.data.prepare.split import divide_series
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.field import Part
-from mpidl.data.schema.manifest import (
-    load_manifest,
-    parse_manifest,
-)
+from mpidl.data.schema.manifest import load_manifest, parse_manifest
 from mpidl.data.schema.windows import StoredWindows, WindowCutter
-from mpidl.data.sources import series_windows as cut
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, source_from_arrays
@@ -56,7 +53,7 @@ def both(series: Source, write: Write, monkeypatch: pytest.MonkeyPatch) -> tuple
     source = cut_series(series, Windows(12, ahead=2), "a table")
     kept = subset(source, np.r_[0:30, 55 : source.samples])
     whole = write(kept, "whole")
-    monkeypatch.setattr(cut, "WHOLE_BYTES", 0)
+    monkeypatch.setattr(written_source, "WHOLE_BYTES", 0)
     return whole, write(kept, "once")
 
 
@@ -111,7 +108,7 @@ def test_ranks_may_divide_the_steps_of_samples(
 def test_parts_of_a_series_have_their_own_steps(
     series: Source, write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cut, "WHOLE_BYTES", 0)
+    monkeypatch.setattr(written_source, "WHOLE_BYTES", 0)
     source = cut_series(series, Windows(10, ahead=1), "a table")
     assert source.spans is not None
     parts = divide_series(source.spans, {"train": 0.7, "test": 0.3})

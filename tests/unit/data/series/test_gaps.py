@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.data.sources import series_windows
+from mpidl.data.prepare import written_source
 from tests.support.commands import configure
 from tests.support.data.opened import read_all
 
@@ -41,7 +41,7 @@ def read_windows():
 )
 def test_missing_steps_are_skipped_or_inserted(shell, monkeypatch, frequency, lost, path, seed):
     if seed % 2:  # the steps are stored instead of the windows
-        monkeypatch.setattr(series_windows, "WHOLE_BYTES", 0)
+        monkeypatch.setattr(written_source, "WHOLE_BYTES", 0)
     values = write_record(path, frequency, lost, seed)
     spans = np.lib.stride_tricks.sliding_window_view(values, 14)
     windows = np.delete(spans, 12, axis=1)
