@@ -34,7 +34,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from mpidl.installed import reduce_path_lookups as _reduce_path_lookups
+from mpidl.base.installed import reduce_path_lookups as _reduce_path_lookups
 
 if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl import collectives as collectives
@@ -50,6 +50,7 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl.api.run import Run as Run
     from mpidl.api.run import fit as fit
     from mpidl.api.run import load as load
+    from mpidl.assembly.handbuilt.normalization import Normalization as Normalization
     from mpidl.backend import create_ops as create_ops
     from mpidl.checkpoint import best_interval as best_interval
     from mpidl.comm.context import Context as Context
@@ -65,7 +66,6 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl.inference.predict import Predictor as Predictor
     from mpidl.inference.trained_model import TrainedModel as TrainedModel
     from mpidl.launch import log_metrics as log_metrics
-    from mpidl.modeling.handbuilt.normalization import Normalization as Normalization
     from mpidl.parallel.pipeline.schedule import PIPELINE_SCHEDULES as PIPELINE_SCHEDULES
     from mpidl.parallel.pipeline.simulate import simulate_pipeline as simulate_pipeline
     from mpidl.parallel.ranks import Division as Division
@@ -92,7 +92,7 @@ _PUBLIC = {
     "ModelParallel": "mpidl.parallel.ranks",
     "ModelParallelStep": "mpidl.train.step.divided",
     "MpidlError": "mpidl.errors",
-    "Normalization": "mpidl.modeling.handbuilt.normalization",
+    "Normalization": "mpidl.assembly.handbuilt.normalization",
     "ONNX_CONVERTERS": "mpidl.inference.export.layers",
     "PIPELINE_SCHEDULES": "mpidl.parallel.pipeline.schedule",
     "ParallelConfig": "mpidl.parallel.section",
@@ -163,7 +163,7 @@ class _FallbackFinder:
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
         if name != "mpidl._kernels":
             return None
-        from mpidl.installed import find_kernels
+        from mpidl.base.installed import find_kernels
 
         return find_kernels()
 

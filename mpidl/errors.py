@@ -13,8 +13,8 @@ from typing import Literal, NamedTuple, Self, TypeVar
 
 import msgspec
 
-from mpidl.installed import locate_pages
-from mpidl.messages import MessageText, SettingName
+from mpidl.base.installed import locate_pages
+from mpidl.base.messages import MessageText, SettingName
 
 # Raised by msgspec for malformed, mistyped or too deeply nested input
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -412,7 +412,7 @@ def walk_causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def outage_code(error: BaseException | None) -> int:
-    """Return which of `OUTAGE_CODES` has caused an error, or 0; see `mpidl.files.outages`.
+    """Return which of `OUTAGE_CODES` has caused an error, or 0; see `mpidl.base.files.outages`.
 
     If the error was raised on all ranks, they all get the same result.
     """

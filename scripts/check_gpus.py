@@ -7,8 +7,8 @@
 import sys
 
 from mpidl.backend.select import choose, count_gpus, find_problem
+from mpidl.base.extras import list_gpu_requirements
 from mpidl.errors import BackendError, MpidlError
-from mpidl.extras import list_gpu_requirements
 
 
 def count_working_gpus(ranks: int) -> int:

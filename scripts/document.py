@@ -4,7 +4,7 @@
 | --- | --- |
 | docs/reference/commands.md | the parsers of the commands; mpidl.errors |
 | docs/reference/settings.md | sections and registries of the configuration, of models.toml and of |
-| | cluster.toml; mpidl.environment |
+| | cluster.toml; mpidl.base.environment |
 | docs/reference/formats.md | the importers of raw data |
 | docs/reference/models.md | mpidl.task.metrics; the records of metrics.jsonl |
 | docs/reference/compatibility.md | mpidl.migrations |
@@ -45,17 +45,17 @@ import speed_table
 from metric_meanings import MEANINGS
 
 from mpidl.backend.table import KERNELS
+from mpidl.base.environment import VARIABLES
+from mpidl.base.registry import Choice, Selection
 from mpidl.cli.command import describe_command
 from mpidl.cli.main import COMMANDS, load_command
 from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.config import Config
-from mpidl.data.formats import IMPORTERS
-from mpidl.environment import VARIABLES
 from mpidl.errors import LOST, STOPPED
+from mpidl.importers.formats import IMPORTERS
 from mpidl.migrations.opening import FORMATS
 from mpidl.options import Section, describe, documented, is_section
-from mpidl.registry import Choice, Selection
 from mpidl.serving.settings import ModelSettings, SecuritySettings, ServerSettings
 from mpidl.task.metrics import is_larger_better
 from mpidl.train.observers.events import RunTotals, StepRecord

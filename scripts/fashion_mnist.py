@@ -19,8 +19,8 @@ from http.client import HTTPException
 from pathlib import Path
 from urllib.request import urlopen
 
+from mpidl.base.files import write_file
 from mpidl.errors import MpidlError
-from mpidl.files import write_file
 
 PUBLISHER = "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com"
 DOWNLOADS = Path("data/fashion-mnist/raw")

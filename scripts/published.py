@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 from published_runs import BLIND, DEVELOPMENT, Run
 
-from mpidl.performance.calibration import RANGE_WIDTH, Calibration, efficiency_range
-from mpidl.performance.machine import Machine
-from mpidl.performance.step import Work, plan_step
+from mpidl.report.performance.calibration import RANGE_WIDTH, Calibration, efficiency_range
+from mpidl.report.performance.machine import Machine
+from mpidl.report.performance.step import Work, plan_step
 
 NODE_SPREADS = [step / 400 for step in range(41)]  # the candidates: 0 to 10 %
 CONSTANT = 90.0  # the baseline that a model must beat: always this efficiency

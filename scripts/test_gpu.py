@@ -154,7 +154,7 @@ def worst(statuses: list[int]) -> int:
 def try_all() -> bool:
     """Print what trials find; whether all is well."""
     from mpidl.backend.cuda.checks import prove
-    from mpidl.doctor.gpu import examine_gpus
+    from mpidl.cluster.doctor.gpu import examine_gpus
 
     dry = ["--dry"] if "--dry" in sys.argv else []
     prove.COMMAND = (sys.executable, __file__, *dry, "--trials")

@@ -143,7 +143,7 @@ def _forget_stated_arithmetic() -> None:
 
 def _forget_backend() -> None:
     """Keep one test's choice of GPUs and backends from deciding those of the next."""
-    from mpidl.accelerator.process import this_process
+    from mpidl.base.accelerator.process import this_process
 
     this_process.has_gpu = None
     this_process.selects_gpus = False
@@ -162,8 +162,8 @@ def _reject_races() -> Generator[None]:
 @pytest.fixture(autouse=os.environ.get("MPIDL_TEST_GPU") != "1", scope="session")
 def _hide_gpu_drivers(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Keep mpidl's advice independent of the GPUs that this machine has."""
-    from mpidl import extras
     from mpidl.backend import select
+    from mpidl.base import extras
 
     select.DRM = tmp_path_factory.mktemp("no-gpus")
     extras.NVIDIA_DRIVER = select.DRM / "version"

@@ -1,4 +1,4 @@
-/* The SGD update of a sparse table in one call. Called through mpidl.nn.torch.lean. */
+/* The SGD update of a sparse table in one call. Called through mpidl.adapter.lean. */
 #include <stdint.h>
 
 enum { AHEAD = 8 };       /* rows by which the table is prefetched */

@@ -80,7 +80,7 @@ static PyObject *all_reduce(PyObject *self, PyObject *const *args, Py_ssize_t co
     return PyLong_FromLong(status);
 }
 
-/* Offsets in the record of mpidl.fault.flight */
+/* Offsets in the record of mpidl.comm.fault.flight */
 enum { AT_COUNT = 128, AT_TOTALS = 1288, AT_RING = 2048, AT_JOURNAL = 4096, KEPT = 128 };
 typedef struct {
     double time;

@@ -15,10 +15,10 @@ from mpidl.api.inputs.storing import SampleStorage
 from mpidl.api.inputs.tuning import TuningReader
 from mpidl.api.saved import look_at
 from mpidl.api.settings import Tree, drop_checksums, merge_settings
+from mpidl.base.files.decoding import decode_tree
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.settings import reject_hand_built
 from mpidl.comm.context import Context
-from mpidl.files.decoding import decode_tree
 from mpidl.task import InputSpec
 
 

@@ -13,8 +13,18 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.adapter.verify.compare import Batch, Probe, real_probes
 from mpidl.api.settings import WHERE
+from mpidl.assembly.build import build_for_data
+from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.build import build_step_model, is_custom
+from mpidl.assembly.datasets import open_reader, open_split
+from mpidl.assembly.inputs import choose_task
+from mpidl.assembly.module_search import InterfaceSearch
+from mpidl.assembly.samples import offer_samples, read_first_inputs
+from mpidl.assembly.unpaired import build_or_unpair
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import logger, route_messages
 from mpidl.comm.context import single_rank
 from mpidl.config import Config
 from mpidl.data import Reader
@@ -22,21 +32,11 @@ from mpidl.data.admission import open_signed
 from mpidl.data.custom.dataset import user_code_error
 from mpidl.data.custom.names import find_object
 from mpidl.errors import ConfigError
-from mpidl.log import logger, route_messages
-from mpidl.modeling.build import build_for_data
-from mpidl.modeling.custom.batches import BatchSource
-from mpidl.modeling.custom.build import build_step_model, is_custom
-from mpidl.modeling.datasets import open_reader, open_split
-from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.module_search import InterfaceSearch
-from mpidl.modeling.samples import offer_samples, read_first_inputs
-from mpidl.modeling.unpaired import build_or_unpair
 from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.verify.compare import Batch, Probe, real_probes
 from mpidl.storage import choose_protection, current_operation
 from mpidl.task import Task
 
@@ -53,9 +53,9 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
         ConfigError: The rebuilt module gives different outputs on the training data, or would lack
             a gradient hook.
     """
+    from mpidl.adapter.tracking.effects import find_eval_parts
+    from mpidl.adapter.verify.attributes import find_gradient_hooks
     from mpidl.models.weights import instance
-    from mpidl.nn.torch.tracking.effects import find_eval_parts
-    from mpidl.nn.verify.attributes import find_gradient_hooks
 
     if hooked := find_gradient_hooks(module):
         what = f"the gradient hook of {hooked[0]} would be lost when the module is rebuilt"
@@ -125,8 +125,8 @@ def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
 
 def _rebuild_step(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
     """Rebuild a module from source, and check that its `training_step` gives the same result."""
+    from mpidl.adapter.step.layer import TRAINING, call_step
     from mpidl.models.weights import instance
-    from mpidl.nn.torch.step.layer import TRAINING, call_step
 
     with _open_training(config, collates=True) as reader:
         batch = BatchSource(config, reader).batch(0, min(len(reader), PROBE_SAMPLES))

@@ -10,25 +10,25 @@ from typing import TYPE_CHECKING
 
 from mpidl import checkpoint as ckpt
 from mpidl.api.rendering import python_errors
+from mpidl.assembly.handbuilt.metadata import ModelDescriber, check_normalization
+from mpidl.assembly.handbuilt.normalization import Normalization
+from mpidl.assembly.replicas import (
+    average_local_statistics,
+    checksum_model,
+    describe_differences,
+)
 from mpidl.backend import Ops
+from mpidl.base.files.lock import taking_turns
+from mpidl.base.files.outages import retrying
+from mpidl.base.files.paths import expand_path
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import describe_parameters
 from mpidl.comm import launcher
 from mpidl.comm.context import Context, single_rank, using_ranks
 from mpidl.config import Config, DataConfig
 from mpidl.errors import ConfigError, NumericsError
-from mpidl.files.lock import taking_turns
-from mpidl.files.outages import retrying
-from mpidl.files.paths import expand_path
 from mpidl.inference.loaded import Replicated, open_run
 from mpidl.inference.trained_model import TrainedModel
-from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
-from mpidl.modeling.handbuilt.normalization import Normalization
-from mpidl.modeling.replicas import (
-    average_local_statistics,
-    checksum_model,
-    describe_differences,
-)
 from mpidl.nn import Layer, Loss, Model
 from mpidl.storage import current_operation
 

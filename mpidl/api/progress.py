@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any
 
 from mpidl.api.rendering import render_note
-from mpidl.log import route_messages, write_to_log
+from mpidl.base.log import route_messages, write_to_log
 from mpidl.task.metrics import format_loss
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
 from mpidl.train.observers.metrics import ProgressObserver

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from mpidl.base.messages import Option, Phrase, Reference, SettingName, parts_of, render_references
 from mpidl.errors import MpidlError
-from mpidl.messages import Option, Phrase, Reference, SettingName, parts_of, render_references
 
 # Reference -> its name in Python. A reference with a value uses the entry for that value, or else
 # the entry for "{}", which is formatted with the value. An empty text suppresses a note.

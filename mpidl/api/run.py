@@ -20,15 +20,15 @@ from mpidl.api.rendering import python_errors
 from mpidl.api.saved import About, copy_run, copy_run_once, look_at, read_records, wait_for_copy
 from mpidl.api.settings import FitSettings
 from mpidl.api.training import Records
+from mpidl.base.files.lock import check_unlocked
+from mpidl.base.files.paths import expand_path
+from mpidl.base.log import logger
 from mpidl.comm import launcher, mpi
 from mpidl.comm.context import Context, current, single_rank
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.files.lock import check_unlocked
-from mpidl.files.paths import expand_path
-from mpidl.log import logger
-from mpidl.observe.metrics import find_final_test, name_split
-from mpidl.observe.plot import check_plot
 from mpidl.report.charts import plot_run
+from mpidl.report.metrics import find_final_test, name_split
+from mpidl.report.plot import check_plot
 from mpidl.report.stored import COMPARISON
 from mpidl.storage import Operation
 from mpidl.task.metrics import describe_metrics

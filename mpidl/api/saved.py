@@ -14,15 +14,15 @@ from pathlib import Path
 from mpidl import checkpoint as ckpt
 from mpidl.api.settings import Tree, essential, merge_settings, write_settings
 from mpidl.api.training import SETTINGS, Records
+from mpidl.base.files import sharedfs, sync_tree, write_file
+from mpidl.base.files.folders import replace_folder
+from mpidl.base.files.lock import taking_turns
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.comm.polling import sleep_with_progress
 from mpidl.data.storage.folder import create_unfinished
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.files import sharedfs, sync_tree, write_file
-from mpidl.files.folders import replace_folder
-from mpidl.files.lock import taking_turns
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from mpidl.report.stored import RESULT_FILES
 from mpidl.storage import is_sealed, signature_path
 from mpidl.train.observers.metrics import METRICS

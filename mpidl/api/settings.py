@@ -14,6 +14,13 @@ from typing import Any, Literal, TypedDict
 import numpy as np
 from msgspec.structs import asdict
 
+from mpidl.adapter.lightning.classes import defines
+from mpidl.assembly.model_source import is_module, name_model
+from mpidl.base.files.paths import expand_settings
+from mpidl.base.log import logger, route_messages
+from mpidl.base.usercode.allowed import DATA_CODE_KEYS
+from mpidl.base.usercode.code import is_code
+from mpidl.base.usercode.signature import parameters_of
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, build_config
 from mpidl.config.inputs import EXPANDED, WRITER
@@ -28,17 +35,10 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.data.volumes import list_varying
 from mpidl.errors import ConfigError, MpidlError, nearest
-from mpidl.files.paths import expand_settings
-from mpidl.log import logger, route_messages
-from mpidl.modeling.model_source import is_module, name_model
-from mpidl.nn.torch.lightning.classes import defines
 from mpidl.options import is_section
 from mpidl.options.synonyms import find_setting, setting_hint
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
-from mpidl.usercode.allowed import DATA_CODE_KEYS
-from mpidl.usercode.code import is_code
-from mpidl.usercode.signature import parameters_of
 
 Tree = dict[str, Any]
 WHERE = "mpidl.fit"
@@ -320,7 +320,7 @@ def keep_stored_settings(tree: Tree, given: Tree, stored: Tree) -> Tree:
 
 def _follow_trial(given: Tree, facts: Facts) -> Tree | None:
     """Return the settings with the scales and the recipe that a trial favors, if there is one."""
-    from mpidl.modeling.transforms.advice import find_linear_path_obstacle
+    from mpidl.assembly.transforms.advice import find_linear_path_obstacle
     from mpidl.train.recipe_trial import try_recipes
 
     one_rank = replace(facts, ranks=1)
@@ -361,7 +361,7 @@ def _add_exact_recipe(given: Tree, facts: Facts, trial: RecipeTrial | None = Non
 
 def _has_wide_values(tree: Tree, train: Sequence[Path]) -> bool:
     """Return whether values spread over many decades, and no setting relies on their units."""
-    from mpidl.modeling.transforms.advice import name_wide_values
+    from mpidl.assembly.transforms.advice import name_wide_values
 
     with suppress(MpidlError), route_messages(None):  # the run reports invalid settings and data
         config = build(tree)

@@ -28,6 +28,14 @@ from mpidl.api.inputs.named import (
     list_typed_classes,
 )
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
+from mpidl.assembly.by_name import (
+    compare_labeled_grids,
+    has_channels_first,
+    has_named_columns,
+    read_arrays,
+)
+from mpidl.assembly.history.ranges import RangeWatch
+from mpidl.base.log import WarningText, logger
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays, is_cut
@@ -48,20 +56,12 @@ from mpidl.inference.jobs.arrays import batch_size
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
-from mpidl.log import WarningText, logger
-from mpidl.modeling.by_name import (
-    compare_labeled_grids,
-    has_channels_first,
-    has_named_columns,
-    read_arrays,
-)
-from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.task import FieldSpec, InputSpec
 from mpidl.task.limit_counts import BEYOND_LIMITS, refuse_many_beyond
 from mpidl.task.spec import reading_spec
 
 if TYPE_CHECKING:
-    from mpidl.modeling.custom.batches import BatchSource
+    from mpidl.assembly.custom.batches import BatchSource
 
 T = TypeVar("T")
 

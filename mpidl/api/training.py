@@ -12,20 +12,20 @@ from typing import Any
 from mpidl import checkpoint as ckpt
 from mpidl.api.progress import progress_observers
 from mpidl.api.settings import Tree, build, write_settings
+from mpidl.assembly.preprocessing_notes import log_preprocessing
+from mpidl.base.files import write_file
+from mpidl.base.files.lock import check_unlocked
+from mpidl.base.files.outages import (
+    ignoring_outages,
+)
+from mpidl.base.log import current_writer, logger
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
 from mpidl.errors import ConfigError
-from mpidl.files import write_file
-from mpidl.files.lock import check_unlocked
-from mpidl.files.outages import (
-    ignoring_outages,
-)
-from mpidl.log import current_writer, logger
-from mpidl.modeling.preprocessing_notes import log_preprocessing
-from mpidl.observe.metrics import read_metrics
 from mpidl.report.diagnosis import WriteNextRun
+from mpidl.report.metrics import read_metrics
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import RunResult
 from mpidl.train.observers.metrics import METRICS

@@ -7,7 +7,7 @@ from typing import Any, Protocol, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.accelerator.process import is_cupy
+from mpidl.base.accelerator.process import is_cupy
 
 HostArray = NDArray[Any]
 

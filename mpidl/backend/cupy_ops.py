@@ -18,7 +18,6 @@ import numpy as np
 from numpy.lib import NumpyVersion
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from mpidl.accelerator.process import has_cuda_context, using_gpu
 from mpidl.backend.array import Array
 from mpidl.backend.cuda import sequence
 from mpidl.backend.cuda.checks.fast_paths import enabled_fast_paths
@@ -36,6 +35,7 @@ from mpidl.backend.cuda.optim import DeviceOptimOps
 from mpidl.backend.cuda.sequence import DeviceAttentionOps
 from mpidl.backend.cuda.staging import Numbers, PinnedStaging
 from mpidl.backend.ops import Ops
+from mpidl.base.accelerator.process import has_cuda_context, using_gpu
 from mpidl.errors import BackendError
 
 _MULTI_PASS = strips.DIVIDED | sequence.DIVIDED | POOLING  # operations made of other kernels

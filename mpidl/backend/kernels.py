@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from mpidl import environment
+from mpidl.base import environment
 
 _ENUMERATOR = re.compile(r"\b([A-Z][A-Z0-9_]*)\s*=\s*(\d+)")
 _STRUCT = re.compile(r"typedef struct \{(.*?)\}\s*(\w+);", re.S)

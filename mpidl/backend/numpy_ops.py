@@ -20,8 +20,6 @@ from typing import Any, NoReturn, Self
 import numpy as np
 from numpy.typing import DTypeLike
 
-from mpidl import environment
-from mpidl.accelerator.process import is_cupy
 from mpidl.backend import kernels
 from mpidl.backend.array import Array, HostArray
 from mpidl.backend.contract.compress import BFLOAT16
@@ -31,8 +29,10 @@ from mpidl.backend.host_memory import HostPool, PackedWeights, allocate_aligned
 from mpidl.backend.indices import check_ids, check_labels
 from mpidl.backend.signature import Argument, Binder, C
 from mpidl.backend.table import KERNELS
+from mpidl.base import environment
+from mpidl.base.accelerator.process import is_cupy
+from mpidl.base.messages import MessageText, SettingName
 from mpidl.errors import BackendError
-from mpidl.messages import MessageText, SettingName
 
 FEW_CHANNELS = 32  # with fewer channels, im2col costs more than the matmul
 

@@ -20,7 +20,6 @@ from typing import Any, NoReturn, Self, cast
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from mpidl.accelerator.process import is_cupy
 from mpidl.backend.array import Array
 from mpidl.backend.contract.augment import AugmentOps
 from mpidl.backend.contract.basic import LossOps
@@ -32,6 +31,7 @@ from mpidl.backend.contract.optim import OptimOps
 from mpidl.backend.contract.sequence import SequenceOps
 from mpidl.backend.host_memory import PackedWeights
 from mpidl.backend.pickling import NotCopyableError, copy_shallowly
+from mpidl.base.accelerator.process import is_cupy
 
 TRANSIENT_ELEMENTS = 1 << 16  # pooling smaller activations would add to the latency of inference
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.evaluate import CheckedReader
 from mpidl.check.causes import Cause
 from mpidl.check.compare import (
     ROUNDING,
@@ -29,7 +30,6 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import MpidlError
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.task import Evaluation, Task
 from mpidl.task.custom import CustomTask
@@ -205,7 +205,7 @@ def _probe(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
 
 def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
     """Return a module's validation metrics, and a function that recomputes them after a reload."""
-    from mpidl.modeling.custom.evaluate import evaluate_steps
+    from mpidl.assembly.custom.evaluate import evaluate_steps
 
     trainer = trial.trainer
     if trainer.parts.evaluator is None:

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import mpidl
-from mpidl.accelerator import gpus
+from mpidl.base.accelerator import gpus
+from mpidl.base.log import route_messages
+from mpidl.base.usercode.allowed import agreed
 from mpidl.check.job import check_job
+from mpidl.cluster.doctor.finding import Finding
 from mpidl.comm.context import Context
 from mpidl.config.load import build_config
-from mpidl.doctor.finding import Finding
 from mpidl.errors import MpidlError
-from mpidl.log import route_messages
-from mpidl.usercode.allowed import agreed
 
 SAMPLE = Path(__file__).parent / "pytorch" / "sample.py"
 REPORT = "attach this output to a bug report"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
+from mpidl.base.usercode.code import is_code
 from mpidl.check.causes import Cause, Experiment, Randomness, list_experiments
 from mpidl.check.compare import (
     ROUNDING,
@@ -37,10 +38,9 @@ from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.optimization.module_optimizers import ModuleOptimizers
-from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.convert.weights import WeightOrigin
+    from mpidl.adapter.convert.weights import WeightOrigin
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,9 @@ from types import FrameType
 
 from msgspec.structs import replace
 
+from mpidl.base.files import remove_tree
+from mpidl.base.log import muted_warnings, route_messages
+from mpidl.base.usercode.construction import constructing
 from mpidl.check.causes import Cause
 from mpidl.check.checkpoints import check_evaluation, check_reload, check_resume
 from mpidl.check.equivalence import ASYNCHRONOUS, Equivalence, JobFacts
@@ -20,9 +23,6 @@ from mpidl.check.trials import Trials, is_asynchronous
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.errors import ConfigError, MpidlError, SecurityError, os_words
-from mpidl.files import remove_tree
-from mpidl.log import muted_warnings, route_messages
-from mpidl.usercode.construction import constructing
 
 
 @contextmanager

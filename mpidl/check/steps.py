@@ -10,8 +10,8 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.accelerator.array import TensorArray
 from mpidl.backend import Array
+from mpidl.base.accelerator.array import TensorArray
 from mpidl.nn import Model
 from mpidl.nn.rows import TableRows
 from mpidl.nn.specs import Slot

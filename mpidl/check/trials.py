@@ -14,6 +14,10 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl import step as user_step
+from mpidl.adapter.memory import release_memory
+from mpidl.assembly.build import fill_model
+from mpidl.base.log import current_writer
+from mpidl.base.usercode.allowed import agreed
 from mpidl.check.causes import Randomness
 from mpidl.check.steps import RecordedStep, StepCapture, StepInput, Tensors, split_flat
 from mpidl.comm import phases
@@ -23,9 +27,6 @@ from mpidl.config.load import build_config
 from mpidl.config.recommended import apply_recommended
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
-from mpidl.log import current_writer
-from mpidl.modeling.build import fill_model
-from mpidl.nn.torch.memory import release_memory
 from mpidl.step import StepContext
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task.custom import CustomTask
@@ -35,7 +36,6 @@ from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.step.engine import StepBatch
 from mpidl.train.torch_flags import torch_flags
 from mpidl.train.trainer import Trainer
-from mpidl.usercode.allowed import agreed
 
 
 @contextmanager

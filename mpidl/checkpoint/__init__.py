@@ -13,6 +13,7 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
+from mpidl.base.registry import export_lazily
 from mpidl.checkpoint.file.arrays import read_checkpoint
 from mpidl.checkpoint.file.format import (
     BEST,
@@ -56,7 +57,6 @@ from mpidl.checkpoint.retention import (
 )
 from mpidl.checkpoint.snapshot.pieces import Scattered, Snapshot, select, select_replica
 from mpidl.checkpoint.stores.partner import PartnerStore
-from mpidl.registry import export_lazily
 
 if TYPE_CHECKING:
     from mpidl.checkpoint.file.weights import StoredWeights, open_weights

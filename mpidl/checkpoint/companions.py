@@ -18,6 +18,9 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from mpidl.base.files import sync
+from mpidl.base.files.outages import retrying
+from mpidl.base.log import route_messages
 from mpidl.checkpoint.file.format import SUFFIX, Meta
 from mpidl.checkpoint.file.reader import try_read_meta
 from mpidl.checkpoint.retention import (
@@ -28,9 +31,6 @@ from mpidl.checkpoint.retention import (
     step_in_name,
 )
 from mpidl.errors import SecurityError
-from mpidl.files import sync
-from mpidl.files.outages import retrying
-from mpidl.log import route_messages
 from mpidl.storage import current_operation, signature_path
 
 # Sections of the run state with entries "NAME.TOKEN", in the first file and in a companion

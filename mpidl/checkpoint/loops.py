@@ -7,15 +7,15 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpidl.base.files.outages import (
+    retrying,
+)
+from mpidl.base.log import logger, route_messages
 from mpidl.checkpoint.file.loader import Streamed, load_newest, load_snapshot
 from mpidl.checkpoint.retention import list_checkpoints, retain, set_aside_later
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm.context import Context
 from mpidl.data.admission import DataAccess
-from mpidl.files.outages import (
-    retrying,
-)
-from mpidl.log import logger, route_messages
 from mpidl.storage import current_operation
 
 Digests = dict[str, list[bytes]]  # of the byte arrays of each named value

@@ -17,16 +17,16 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint, step_in_name
-from mpidl.environment import SAVED
-from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.files import sharedfs, write_file
-from mpidl.files.decoding import decode_json
-from mpidl.files.outages import (
+from mpidl.base.environment import SAVED
+from mpidl.base.files import sharedfs, write_file
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.files.outages import (
     ignoring_outages,
     retry_io,
 )
-from mpidl.log import logger
+from mpidl.base.log import logger
+from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint, step_in_name
+from mpidl.errors import UNDECODABLE, CheckpointError
 
 
 @dataclass(frozen=True)

@@ -10,18 +10,18 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from mpidl.base.files import meant, partial_path, replace_path, sync
+from mpidl.base.files.outages import (
+    ignoring_outages,
+    retrying,
+)
+from mpidl.base.log import logger, route_messages
+from mpidl.base.messages import MessageText, Option
 from mpidl.checkpoint.file.arrays import read_checkpoint
 from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, UntrustedCheckpoint
 from mpidl.checkpoint.file.reader import frozen_files, read_best_score, read_step
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.errors import CheckpointError, outage_code
-from mpidl.files import meant, partial_path, replace_path, sync
-from mpidl.files.outages import (
-    ignoring_outages,
-    retrying,
-)
-from mpidl.log import logger, route_messages
-from mpidl.messages import MessageText, Option
 from mpidl.storage import signature_path
 
 SCHEDULED_BEST = "best-scheduled.h5"  # see `link_final_as_best`

@@ -6,19 +6,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.usercode.allowed import distrust, offer_copies
+from mpidl.base.usercode.code import CAUSAL_LM, is_code
 from mpidl.checkpoint.file.format import Meta
 from mpidl.comm.context import Context
 from mpidl.config.inputs import locate_inputs, run_directory
 from mpidl.config.load import Config, build_config
 from mpidl.errors import CheckpointError, MpidlError
-from mpidl.usercode.allowed import distrust, offer_copies
-from mpidl.usercode.code import CAUSAL_LM, is_code
 
 
 def stored_settings(meta: Meta, checkpoint: Path) -> dict[str, Any]:
     """Return the settings stored in a checkpoint, with paths updated if the run was moved.
 
-    Code that the tree names runs only with the user's consent, see `mpidl.usercode.allowed`.
+    Code that the tree names runs only with the user's consent, see `mpidl.base.usercode.allowed`.
     """
     run = run_directory(checkpoint)
     offer_copies(run / "code")

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, S
 
 from msgspec.structs import FieldInfo
 
+from mpidl.base.environment import BACKENDS
+from mpidl.base.files import read_value
 from mpidl.cli.command import Flag, OptionGroup, Positional, as_help, describe_argument
 from mpidl.comm import launcher
-from mpidl.environment import BACKENDS
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.files import read_value
 from mpidl.options import LARGEST, OneOf, documented
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
-    from mpidl.data.opener.function import OpenerChoice
+    from mpidl.importers.opener.function import OpenerChoice
     from mpidl.inference.predict import Predictor
 
     Opened = tuple[Predictor, Context]
@@ -161,7 +161,7 @@ def read_dataset_arguments(assignments: Iterable[str]) -> dict[str, Any]:
 
 def choose_opener(name: str, assignments: Iterable[str]) -> OpenerChoice:
     """Return the values of --open and --arg."""
-    from mpidl.data.opener.function import OpenerChoice
+    from mpidl.importers.opener.function import OpenerChoice
 
     return OpenerChoice(name, _split_arguments(assignments))
 
@@ -208,8 +208,8 @@ def opened_model(args: ModelCommand, context: Context) -> Iterator[Opened | None
         shards of the model at its request, and yield None when it has finished.
     """
     from mpidl.comm import phases
+    from mpidl.comm.fault.limits import start_watchdog
     from mpidl.comm.signals import StopRequest
-    from mpidl.fault.limits import start_watchdog
     from mpidl.inference.model_group import ModelGroup, read_sizes
     from mpidl.inference.source import ModelOptions, is_pretrained
 
@@ -241,7 +241,7 @@ def opened_model(args: ModelCommand, context: Context) -> Iterator[Opened | None
 
 
 def _formats() -> Iterable[str]:
-    from mpidl.data.formats import IMPORTERS
+    from mpidl.importers.formats import IMPORTERS
 
     return IMPORTERS
 
@@ -361,7 +361,7 @@ class RecordFlags(OptionGroup, frozen=True):
 
 
 def _record_options() -> dict[str, tuple[Any, str]]:
-    from mpidl.data.formats import IMPORTERS
+    from mpidl.importers.formats import IMPORTERS
 
     section = IMPORTERS.options("csv")
     return {key: (kind, documented(section)[key]) for key, kind in section.keys().items()}
@@ -380,7 +380,7 @@ def _add_format_options(parser: Any, described: Mapping[str, tuple[Any, str]]) -
 
 def _format_options(formats: Sequence[str]) -> dict[str, tuple[Any, str]]:
     """Return the (type, help text) of every format-specific option, by name."""
-    from mpidl.data.formats import IMPORTERS
+    from mpidl.importers.formats import IMPORTERS
 
     options: dict[str, tuple[Any, str]] = {}
     for name in formats or IMPORTERS:

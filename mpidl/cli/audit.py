@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files import reading, write_file
 from mpidl.cli.arguments import TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.errors import ConfigError, DataError, nearest
-from mpidl.extras import load_extra
-from mpidl.files import reading, write_file
 from mpidl.storage.settings import site_security
 
 if TYPE_CHECKING:

@@ -9,20 +9,20 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files.outages import running_job
+from mpidl.base.log import logger
 from mpidl.cli.arguments import ModelCommand, opened_model
 from mpidl.cli.command import Flag, JsonObject
 from mpidl.comm.context import Context
 from mpidl.errors import STOPPED
-from mpidl.extras import load_extra
-from mpidl.files.outages import running_job
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpidl.inference.jobs.job import PredictionJob, PredictionResult
     from mpidl.inference.predict import Predictor
     from mpidl.inference.results.layout import PredictionLayout
     from mpidl.inference.source import ModelOptions
-    from mpidl.observe.progress import Progress
+    from mpidl.report.progress import Progress
 
 ErrorFile = Annotated[
     Path | None,
@@ -96,7 +96,7 @@ class DeferredProgress:
 
     def begin(self, layout: PredictionLayout, done: int) -> Callable[[int], None]:
         """Start the bar and return a callback that takes the number of finished samples."""
-        from mpidl.observe.progress import Progress
+        from mpidl.report.progress import Progress
 
         label, total = self._label, layout.samples
         shown = Progress(total, "samples", label=label, initial=done, quiet=self._quiet)

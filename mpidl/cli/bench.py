@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta
 
+from mpidl.base.files import check_folder, write_file
 from mpidl.cli import bench_serve
 from mpidl.cli.arguments import check_several
 from mpidl.cli.bench_serve import LoadOptions
 from mpidl.cli.command import NOTHING, Command, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.errors import ConfigError
-from mpidl.files import check_folder, write_file
 from mpidl.options import LARGEST, Rate
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def _check(args: BenchCommand, size: int) -> None:
 
 
 def _network(args: BenchCommand, context: Context, group: Group) -> dict[str, Any]:
-    from mpidl.performance.measure import measure_machine
+    from mpidl.report.performance.measure import measure_machine
 
     if args.output:
         context.on_root(partial(check_folder, args.output), "checking --output")
@@ -94,8 +94,8 @@ def _network(args: BenchCommand, context: Context, group: Group) -> dict[str, An
 
 
 def _collectives(args: BenchCommand, context: Context, group: Group) -> dict[str, Any]:
-    from mpidl.observe.plot import check_plot, plot_collectives
-    from mpidl.performance import bench
+    from mpidl.report.performance import bench
+    from mpidl.report.plot import check_plot, plot_collectives
 
     if args.plot:
         context.on_root(partial(check_plot, args.plot), "checking --plot")

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta
 
+from mpidl.base.log import logger
 from mpidl.cli.command import Flag, OptionGroup, Positional
 from mpidl.comm import launcher
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class LoadOptions(OptionGroup, frozen=True):
 
 def run(args: LoadOptions, seconds: float, plot: Path | None, *, quiet: bool) -> dict[str, Any]:
     """Load-test the server at each number of clients, then at each request rate."""
-    from mpidl.observe.plot import check_plot, plot_load
+    from mpidl.report.plot import check_plot, plot_load
     from mpidl.serving.load.client import make_infer, read_address
 
     address = read_address(_check(args, seconds), args.protocol, args.token)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.files import write_file
 from mpidl.cli.arguments import SignerName
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.errors import CheckpointError
-from mpidl.files import write_file
 from mpidl.storage.settings import site_security
 
 

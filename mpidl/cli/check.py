@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
+from mpidl.base.files.outages import failing_quickly
+from mpidl.base.log import logger, print_messages
 from mpidl.cli.arguments import Overrides, whole
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, OptionGroup, Positional
 from mpidl.cli.launch import (
@@ -28,8 +30,6 @@ from mpidl.cli.launch import (
 from mpidl.comm import launcher
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError
-from mpidl.files.outages import failing_quickly
-from mpidl.log import logger, print_messages
 
 if TYPE_CHECKING:
     from mpidl.check.findings import CheckReport

@@ -10,12 +10,12 @@ import math
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.files import write_file
+from mpidl.base.log import print_line, print_messages
 from mpidl.cli.arguments import Overrides, RunFile
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError, PlatformError
-from mpidl.files import write_file
-from mpidl.log import print_line, print_messages
 from mpidl.sync import STRATEGIES
 
 
@@ -39,7 +39,7 @@ class CompareCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Train with each strategy and write the comparison. Collective."""
-        from mpidl.observe.plot import plot_comparison
+        from mpidl.report.plot import plot_comparison
         from mpidl.train.compare import compare_strategies, split_specs, table
 
         context = init()

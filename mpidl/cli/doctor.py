@@ -8,17 +8,17 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mpidl.base.environment import CLUSTER
+from mpidl.base.extras import find_torch_vendor
+from mpidl.base.log import print_messages
 from mpidl.cli.arguments import ContainerCommand
 from mpidl.cli.command import NOTHING, Command, JsonObject
 from mpidl.comm import launcher
 from mpidl.comm.context import init
-from mpidl.environment import CLUSTER
 from mpidl.errors import ConfigError
-from mpidl.extras import find_torch_vendor
-from mpidl.log import print_messages
 
 if TYPE_CHECKING:
-    from mpidl.doctor.finding import Finding
+    from mpidl.cluster.doctor.finding import Finding
 
 
 class DoctorCommand(Command, frozen=True):
@@ -52,7 +52,7 @@ class DoctorCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Run the checks. On login nodes, only a child process initializes MPI."""
-        from mpidl.doctor.examine import examine_machine
+        from mpidl.cluster.doctor.examine import examine_machine
 
         if self.container is not None and not self.cluster:
             raise ConfigError("requires --cluster", option="--container", remedy="add --cluster")
@@ -64,7 +64,7 @@ class DoctorCommand(Command, frozen=True):
             findings, path = _examine_cluster(self)
             result["cluster"] = str(path)
         elif self.gpu:
-            from mpidl.doctor.gpu import examine_gpus
+            from mpidl.cluster.doctor.gpu import examine_gpus
 
             findings = [*module_findings, *examine_gpus(is_required=not module_findings)]
         else:
@@ -83,7 +83,7 @@ class DoctorCommand(Command, frozen=True):
 
 def _examine_module_path() -> list[Finding]:
     """Test PyTorch modules on the GPUs, if PyTorch finds any. Collective."""
-    from mpidl.doctor.examine import list_pytorch_gpus
+    from mpidl.cluster.doctor.examine import list_pytorch_gpus
 
     # Under a launcher all ranks take part, so that one without a GPU is an error and not a hang.
     if not (list_pytorch_gpus() or (launcher.size() > 1 and find_torch_vendor())):

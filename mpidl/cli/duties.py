@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from mpidl.base.environment import SECURITY
 from mpidl.cli.command import NOTHING, Command, Duty, JsonObject
 from mpidl.comm import launcher
-from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def _with_expanded_patterns(command: Command) -> Command:
     for field in command.ACCESS.data:
         paths = getattr(command, field)
         if isinstance(paths, tuple) and any({*"*?["} & {*str(path)} for path in paths):
-            from mpidl.data.sources.layout.file_order import expand_patterns
+            from mpidl.importers.common.file_order import expand_patterns
 
             if (expanded := expand_patterns(paths)) != paths:
                 command = replace(command, **{field: expanded})

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from mpidl.base.log import print_line
 from mpidl.cli.arguments import (
     BackendName,
     DatasetArguments,
@@ -30,11 +31,10 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.cli.model_flags import ModelFlags
 from mpidl.comm.context import Context, init
 from mpidl.errors import ConfigError
-from mpidl.log import print_line
 
 if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
-    from mpidl.observe.chart import Pictures
+    from mpidl.report.chart import Pictures
     from mpidl.task import Evaluation
 
 
@@ -76,7 +76,7 @@ class EvaluateCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Evaluate the model. Collective."""
-        from mpidl.observe.plot import check_plot
+        from mpidl.report.plot import check_plot
 
         context = init()
         if self.plot:
@@ -85,11 +85,11 @@ class EvaluateCommand(Command, frozen=True):
 
 
 def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> dict[str, Any]:
+    from mpidl.assembly.history.splits import warn_of_new_split
     from mpidl.inference.inputs.datasets import DataChoice
     from mpidl.inference.jobs.assessment import Assessment
     from mpidl.inference.jobs.choice import PredictionSettings
     from mpidl.inference.jobs.job import PredictionJob
-    from mpidl.modeling.history.splits import warn_of_new_split
     from mpidl.task.limit_counts import BEYOND_LIMITS, list_counts, refuse_many_beyond
 
     with context.fail_together("choosing the data"):
@@ -146,7 +146,7 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
 
 def _choose_label_files(args: EvaluateCommand) -> dict[str, Any]:
     """Return the arguments of `open_source` for --label-files."""
-    from mpidl.data.sources.layout.file_order import expand_patterns
+    from mpidl.importers.common.file_order import expand_patterns
     from mpidl.inference.inputs.samples import is_dataset
 
     if not args.label_files:
@@ -166,7 +166,7 @@ def _draw(
     """Draw the pictures and the confusion matrix, as far as the task has them."""
     import numpy as np
 
-    from mpidl.observe.plot import plot_confusion, plot_pictures
+    from mpidl.report.plot import plot_confusion, plot_pictures
 
     title = f"{result.describe()} on {folder}"
     counts = result.details.get("confusion_matrix")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import textwrap
 
-from mpidl.installed import locate_pages
+from mpidl.base.installed import locate_pages
 
 TITLE = "examples:"
 EXAMPLES: dict[str, tuple[str, ...]] = {

@@ -7,11 +7,12 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.files import refuse_existing
+from mpidl.base.log import logger
 from mpidl.cli.arguments import Checkpoint, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError
-from mpidl.files import refuse_existing
 from mpidl.inference.export import EXPORTERS, choose_exporter
 from mpidl.inference.export.formats import (
     AUTO,
@@ -21,7 +22,6 @@ from mpidl.inference.export.formats import (
     SHARD_MIB,
     FolderLayout,
 )
-from mpidl.log import logger
 from mpidl.options import OneOf, Rate
 
 LEVELS_OFF = (
@@ -82,7 +82,7 @@ class ExportCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
-        from mpidl.data.opener.function import describe_expected_input
+        from mpidl.importers.opener.function import describe_expected_input
         from mpidl.inference.export.completeness import accepting_incomplete
         from mpidl.inference.export.preprocessing import refuse_private_names
         from mpidl.storage import current_operation

@@ -31,7 +31,7 @@ from mpidl.inference.results.output import SUFFIXES
 from mpidl.options import Positive
 
 if TYPE_CHECKING:
-    from mpidl.data.records.files import RecordFiles
+    from mpidl.importers.records.files import RecordFiles
     from mpidl.inference.inputs.records import RecordMapping
     from mpidl.inference.jobs.job import PredictionJob
     from mpidl.inference.jobs.prompts import GenerationWork
@@ -109,8 +109,8 @@ class _Generation:
         self, paths: Sequence[Path], resources: ExitStack
     ) -> tuple[RecordFiles, RecordMapping]:
         """Return the records, and the field of each input. Collective."""
-        from mpidl.data.records.binary import HeldRecords
-        from mpidl.data.records.files import RecordFiles
+        from mpidl.importers.records.binary import HeldRecords
+        from mpidl.importers.records.files import RecordFiles
         from mpidl.inference.inputs.records import RecordMapping, choose_fields, open_record_files
 
         args = self._args

@@ -10,16 +10,16 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from mpidl.base.log import WarningText, logger
 from mpidl.cli.arguments import InPlaceOptions, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.cli.sample_options import SampleFlags, print_fields
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.errors import MpidlError
-from mpidl.log import WarningText, logger
 
 if TYPE_CHECKING:
-    from mpidl.data.prepare.index import IndexOptions, IndexResult
+    from mpidl.importers.planning.index import IndexOptions, IndexResult
 
 SHOWN = 3  # maximum number of badly chunked files to list
 
@@ -58,9 +58,9 @@ class IndexCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Index the files. Collective."""
-        from mpidl.data.prepare.index import index_files
         from mpidl.data.schema.manifest import describe
-        from mpidl.observe.progress import Progress
+        from mpidl.importers.planning.index import index_files
+        from mpidl.report.progress import Progress
 
         context = init()
         confirm_inputs(context, self.files)
@@ -106,7 +106,7 @@ class IndexCommand(Command, frozen=True):
 
 
 def _options(args: IndexCommand) -> IndexOptions:
-    from mpidl.data.prepare.index import IndexOptions
+    from mpidl.importers.planning.index import IndexOptions
 
     return IndexOptions(
         **vars(args.samples.choose(args.reading)),

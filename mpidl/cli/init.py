@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import UNSET, Meta, structs
 
+from mpidl.base.files import check_folder, refuse_existing, write_file
+from mpidl.base.log import WarningText, logger, route_messages, route_notes
+from mpidl.base.usercode.code import is_code
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError, DataError, MpidlError
-from mpidl.files import check_folder, refuse_existing, write_file
-from mpidl.log import WarningText, logger, route_messages, route_notes
 from mpidl.options import OneOf
 from mpidl.task import AUTO, TASKS
 from mpidl.task.spec import CUSTOM_LOSS
-from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
     from mpidl.config import Config
@@ -198,10 +198,10 @@ def _warn_of_scales(args: InitCommand) -> list[str]:
 
 def _write_custom(args: InitCommand) -> JsonObject:
     """Write the configuration of a user's module."""
+    from mpidl.assembly.custom.build import build_step_model, is_custom, step_layer
     from mpidl.backend.numpy_ops import NumpyOps
     from mpidl.config import build_config
     from mpidl.config.suggest import suggest_custom
-    from mpidl.modeling.custom.build import build_step_model, is_custom, step_layer
 
     data, ranks = _name_data(args), args.ranks or 2
     try:
@@ -298,8 +298,8 @@ def _write_blocks(
 
 def _count_samples(config: Config) -> int:
     """Return the size of the training set; 0 if its class needs arguments that are not set."""
+    from mpidl.assembly.datasets import open_split
     from mpidl.data.schema.manifest import load_manifest
-    from mpidl.modeling.datasets import open_split
 
     if "train" not in config.data.custom_splits:
         return sum(load_manifest(folder).samples for folder in config.data.folders)
@@ -370,13 +370,13 @@ def _open_training(facts: Facts) -> Mixture:
 
 def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Suggestion]:
     """Inspect the data, and choose a built-in model with its transforms."""
+    from mpidl.assembly.limits.advice import suggest_limits
+    from mpidl.assembly.preprocessing_notes import describe_series_order
+    from mpidl.assembly.transforms.advice import advise_transforms
     from mpidl.config.suggest import refine, suggest
     from mpidl.config.suggest.exact import apply_exact_recipe, apply_scales, may_be_exact
     from mpidl.config.suggest.patches import add_patches
     from mpidl.data.schema.axes import may_have_channels_first
-    from mpidl.modeling.limits.advice import suggest_limits
-    from mpidl.modeling.preprocessing_notes import describe_series_order
-    from mpidl.modeling.transforms.advice import advise_transforms
     from mpidl.models import MODELS
 
     takes = MODELS[args.model].samples if args.model else "any"
@@ -489,15 +489,15 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     Raises:
         MpidlError: The settings do not match the data.
     """
+    from mpidl.assembly.build import build_for_data
+    from mpidl.assembly.inputs import Inputs, choose_task
+    from mpidl.assembly.preprocessing_notes import doubt_classes
+    from mpidl.assembly.transforms.automatic import choose_transforms
+    from mpidl.assembly.transforms.fit import fit_transforms
     from mpidl.backend.numpy_ops import NumpyOps
     from mpidl.config import build_config
     from mpidl.config.transforms import settle_transforms
     from mpidl.data.schema.manifest import load_manifest
-    from mpidl.modeling.build import build_for_data
-    from mpidl.modeling.inputs import Inputs, choose_task
-    from mpidl.modeling.preprocessing_notes import doubt_classes
-    from mpidl.modeling.transforms.automatic import choose_transforms
-    from mpidl.modeling.transforms.fit import fit_transforms
     from mpidl.train.feed.augmentation import augment
 
     config = build_config(tomllib.loads(text), where, note=notes.append)

@@ -62,7 +62,7 @@ class JobsCommand(Command, frozen=True):
 
 
 def _findings(status: Status) -> list[str]:
-    from mpidl.observe.verification import read_verification
+    from mpidl.report.verification import read_verification
 
     return read_verification(Path(status.folder)).lines if status.folder else []
 

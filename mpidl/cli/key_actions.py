@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from cryptography import x509
 
+from mpidl.base.files import check_folder, reading, writing
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, SecurityError, nearest
-from mpidl.files import check_folder, reading, writing
-from mpidl.log import logger
 from mpidl.security.authority import authority, enrolment, requests
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import fingerprint

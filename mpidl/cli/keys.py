@@ -11,10 +11,10 @@ import argparse
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.extras import load_extra
+from mpidl.base.log import logger
 from mpidl.cli.arguments import check_alone
 from mpidl.cli.command import NOTHING, Command, Duty, Flag, JsonObject, Positional
-from mpidl.extras import load_extra
-from mpidl.log import logger
 
 SECONDS = {"m": 60, "h": 3600, "d": 86400}
 

@@ -21,11 +21,12 @@ from typing import Annotated
 
 import msgspec
 
+from mpidl.base.files import meant
+from mpidl.base.log import logger
 from mpidl.cli.arguments import whole
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, OptionGroup, Positional
 from mpidl.comm import launcher
 from mpidl.errors import ConfigError
-from mpidl.files import meant
 from mpidl.launch.settings import (
     RUNS,
     SHUTDOWN_SECONDS,
@@ -33,7 +34,6 @@ from mpidl.launch.settings import (
     ScriptLaunch,
     has_python_header,
 )
-from mpidl.log import logger
 from mpidl.options import NotNegativeNumber
 
 # Options of torchrun: those without a value, those that have no effect here, and the others
@@ -198,7 +198,7 @@ def read_rank_count(text: str) -> int:
     """Parse --nproc-per-node as torchrun does."""
     if text not in ("auto", "cpu", "gpu", "xpu"):
         return whole(1, 1 << 16)(text)
-    from mpidl.accelerator.gpus import accelerator_kind, device_module
+    from mpidl.base.accelerator.gpus import accelerator_kind, device_module
     from mpidl.comm.binding import allowed_cores
 
     if kind := "" if text == "cpu" else accelerator_kind():

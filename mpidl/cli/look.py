@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
+from mpidl.base.log import logger, route_notes, to_printable
 from mpidl.cli.arguments import (
     OpenFunction,
     Plaintext,
@@ -22,15 +23,14 @@ from mpidl.cli.arguments import (
 )
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
-from mpidl.data.opener.file import find_results
 from mpidl.data.sources.source import name_files
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.log import logger, route_notes, to_printable
+from mpidl.importers.opener.file import find_results
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
-    from mpidl.data.prepare.inspection import FieldGroup
     from mpidl.data.schema.plan import ReadingPlan
+    from mpidl.importers.planning.inspection import FieldGroup
 
 PLANNED = 10_000  # rows of a large table that are read to infer column types
 COLUMNS = 6  # samples in a picture
@@ -65,8 +65,8 @@ class LookCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Inspect the data in a child process and print the report. Needs no MPI launcher."""
-        from mpidl.data.prepare.isolation import run_apart
-        from mpidl.observe.plot import check_plot
+        from mpidl.importers.planning.isolation import run_apart
+        from mpidl.report.plot import check_plot
 
         if self.picture is not None:
             check_plot(self.picture)
@@ -92,7 +92,7 @@ def _open_and_examine(args: LookCommand) -> dict[str, Any]:
         if args.arguments and not args.opener:
             raise ConfigError("applies only to --open", option="--arg", remedy="omit it")
         return examine(args)
-    from mpidl.data.opener.calling import opening_files
+    from mpidl.importers.opener.calling import opening_files
 
     try:
         with opening_files(args.data, choice.load(None, None)) as paths:
@@ -103,10 +103,10 @@ def _open_and_examine(args: LookCommand) -> dict[str, Any]:
 
 def examine(args: LookCommand) -> dict[str, Any]:
     """Scan the data, write the requested files, and return the report."""
-    from mpidl.data.formats.sample_list import is_sample_list
-    from mpidl.data.prepare.inspection import open_parts, scan
-    from mpidl.data.prepare.outline import FileOutline, suggest_options
     from mpidl.data.storage.hdf5 import is_hdf5
+    from mpidl.importers.formats.sample_list import is_sample_list
+    from mpidl.importers.planning.inspection import open_parts, scan
+    from mpidl.importers.planning.outline import FileOutline, suggest_options
 
     notes: list[str] = []
     few = max(PLANNED, args.samples) if args.samples and args.write is None else 0
@@ -211,8 +211,8 @@ def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> b
 
     If `parts` has several groups of fields, the group with the largest samples is plotted.
     """
-    from mpidl.data.prepare.inspection import SCAN_BYTES
-    from mpidl.observe.samples import plot_samples
+    from mpidl.importers.planning.inspection import SCAN_BYTES
+    from mpidl.report.samples import plot_samples
 
     part = max(parts, key=lambda part: part.sample_bytes)
     count = max(1, min(COLUMNS, part.samples, SCAN_BYTES // part.sample_bytes))

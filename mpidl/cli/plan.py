@@ -8,17 +8,17 @@ from dataclasses import asdict, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+from mpidl.base.log import logger
 from mpidl.cli import plan_split
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, OptionGroup
 from mpidl.cli.plan_split import SplitOptions
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.options import NotNegativeNumber, Positive, Rate
 
 if TYPE_CHECKING:
-    from mpidl.performance.calibration import Calibration
-    from mpidl.performance.machine import Machine
-    from mpidl.performance.step import Step, Work
+    from mpidl.report.performance.calibration import Calibration
+    from mpidl.report.performance.machine import Machine
+    from mpidl.report.performance.step import Step, Work
 
 DDP_BUCKET_MIB = 25.0
 ONE_RANK_PER_NODE = (
@@ -56,7 +56,7 @@ class MachineOptions(OptionGroup, frozen=True):
 
 def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, list[str]]:
     """Return the machine with the overrides applied, and notes on assumed values."""
-    from mpidl.performance.machine import Machine
+    from mpidl.report.performance.machine import Machine
 
     known = {field.name: field.type for field in fields(Machine)}
     gbit = args.bandwidth_gbit
@@ -99,7 +99,7 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
 def _measure_core() -> float:
     """Measure the matmul speed of one local core in GFLOP/s."""
     from mpidl.comm.binding import limit_blas_threads
-    from mpidl.performance.measure import measure_gflops
+    from mpidl.report.performance.measure import measure_gflops
 
     limit_blas_threads(1)
     return measure_gflops()
@@ -177,7 +177,7 @@ class PlanCommand(Command, frozen=True):
 
 def _calibrate(machine: Machine, args: PlanCommand, notes: list[str]) -> Calibration:
     """Return the cost model, fitted to the runs in --measured. Records assumptions in `notes`."""
-    from mpidl.performance.calibration import Calibration
+    from mpidl.report.performance.calibration import Calibration
 
     work, defaults = _read_work(args), _read_work(PlanCommand())
     if not args.measured:
@@ -204,9 +204,9 @@ def _plan_homogeneous(
     model: Calibration, args: PlanCommand, ranks: tuple[int, int]
 ) -> dict[str, Any]:
     """Predict the step time of identical ranks for each rank count in the range."""
-    from mpidl.observe.plot import check_plot, plot_plan
-    from mpidl.performance.calibration import ACCURACY
-    from mpidl.performance.step import rank_counts
+    from mpidl.report.performance.calibration import ACCURACY
+    from mpidl.report.performance.step import rank_counts
+    from mpidl.report.plot import check_plot, plot_plan
 
     if args.plot:
         check_plot(args.plot)
@@ -253,7 +253,7 @@ def _plan_heterogeneous(
     machine: Machine, work: Work, unlike: str, *, quiet: bool
 ) -> dict[str, Any]:
     """Compare splitting the batch equally with splitting it in proportion to each rank's speed."""
-    from mpidl.performance.step import plan_unequal_step
+    from mpidl.report.performance.step import plan_unequal_step
 
     kinds = _read_kinds(unlike)
     prediction = plan_unequal_step(machine, kinds, work)
@@ -305,7 +305,7 @@ def _read_ranks(text: str) -> tuple[int, int]:
 
 def _read_work(args: PlanCommand) -> Work:
     """Build the per-rank workload from the options."""
-    from mpidl.performance.step import Work
+    from mpidl.report.performance.step import Work
 
     work = Work(
         gradient_bytes=int(args.gradient_mb * 1e6),
@@ -339,8 +339,8 @@ def _check_algorithm(work: Work) -> None:
 
 def _read_spread(text: str | None) -> float:
     """Return the relative standard deviation of compute times, from a percentage or a run."""
-    from mpidl.observe.metrics import read_metrics
-    from mpidl.performance.step import USUAL, measured_spread
+    from mpidl.report.metrics import read_metrics
+    from mpidl.report.performance.step import USUAL, measured_spread
 
     if text is None:
         return USUAL

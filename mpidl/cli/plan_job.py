@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict, replace
 
+from mpidl.assembly.custom.build import is_custom
+from mpidl.assembly.inputs import choose_task
 from mpidl.config import Config, build_config
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError
-from mpidl.modeling.custom.build import is_custom
-from mpidl.modeling.inputs import choose_task
 from mpidl.nn.model import declare_layers
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.schedule import SCHEDULES, check_plan
 from mpidl.parallel.section import ParallelConfig
-from mpidl.performance.split import DividedTraining
-from mpidl.performance.stages import Blueprint
+from mpidl.report.performance.split import DividedTraining
+from mpidl.report.performance.stages import Blueprint
 from mpidl.train.micro_batches import prefers_one_pass
 from mpidl.train.step.divided import check_divisible
 

@@ -12,13 +12,13 @@ from typing import Any, Literal
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_tree
 from mpidl.errors import ConfigError
-from mpidl.files.decoding import decode_tree
 from mpidl.options import MebiBytes, Positive
 from mpidl.parallel.mesh import Mesh
-from mpidl.performance.machine import Machine
-from mpidl.performance.step import Work
 from mpidl.report.facts import RunFacts, read_facts, training_speeds
+from mpidl.report.performance.machine import Machine
+from mpidl.report.performance.step import Work
 from mpidl.sync.synchronous.buckets import bucket_bytes
 
 OPTION = "--measured"

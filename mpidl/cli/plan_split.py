@@ -13,8 +13,8 @@ from mpidl.errors import ConfigError
 from mpidl.options import Positive, Rate
 
 if TYPE_CHECKING:
-    from mpidl.performance.machine import Machine
-    from mpidl.performance.split import MeshPlan
+    from mpidl.report.performance.machine import Machine
+    from mpidl.report.performance.split import MeshPlan
 
 GIB = 1 << 30
 AXES = ("data", "expert", "pipeline", "sequence", "tensor")
@@ -44,7 +44,7 @@ def run(
     """Compare the layouts. `spread` is the relative standard deviation of a rank's compute time."""
     from mpidl.cli.plan_job import read_job
     from mpidl.config import load_config
-    from mpidl.performance.split import compare_meshes
+    from mpidl.report.performance.split import compare_meshes
 
     job, check = read_job(load_config(find_config(args), args.overrides), spread)
     plans = compare_meshes(job, machine, ranks, args.memory_gib * GIB, check)

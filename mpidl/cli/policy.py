@@ -7,11 +7,11 @@ from datetime import datetime
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files import reading, writing
 from mpidl.cli.arguments import check_alone
 from mpidl.cli.command import NOTHING, Command, Duty, Flag, JsonObject, Positional
 from mpidl.errors import ConfigError, nearest
-from mpidl.extras import load_extra
-from mpidl.files import reading, writing
 from mpidl.security.identity.subject import Subject
 from mpidl.security.policy.policy import OBJECTS, SUBJECTS, Right, data_object, parse_policy
 

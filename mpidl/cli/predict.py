@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from mpidl.base.log import logger, print_messages
 from mpidl.cli.arguments import (
     BackendName,
     DatasetArguments,
@@ -32,7 +33,6 @@ from mpidl.comm.context import Context, init
 from mpidl.errors import STOPPED, ConfigError, DataError
 from mpidl.inference.outputs import OUTPUTS
 from mpidl.inference.results.output import IDS, SUFFIXES, TABLE
-from mpidl.log import logger, print_messages
 from mpidl.options import NotNegativeNumber, OneOf
 
 if TYPE_CHECKING:

@@ -14,11 +14,11 @@ import msgspec
 from msgspec import Meta
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files import reading
+from mpidl.base.files.decoding import decode_json
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.origin import JobOrigin, Text
 from mpidl.errors import CheckpointError, SecurityError
-from mpidl.files import reading
-from mpidl.files.decoding import decode_json
 from mpidl.options import Place
 from mpidl.security.signing.envelope import AGAIN, IN_TOTO, MAX_BYTES, Envelope
 from mpidl.security.signing.signer import Signer

@@ -9,13 +9,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
+from mpidl.base.files import check_folder, refuse_existing
+from mpidl.base.log import logger
 from mpidl.cli.arguments import BackendName, Checkpoint, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import Context, init
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError
-from mpidl.files import check_folder, refuse_existing
-from mpidl.log import logger
 from mpidl.options import Positive, Share
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class QuantizeCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Quantize the model and compare it with the original. Collective."""
-        from mpidl.data.opener.file import find_results
+        from mpidl.importers.opener.file import find_results
         from mpidl.inference.inputs.entrance import ModelOpener
         from mpidl.inference.predict import Predictor
 

@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from mpidl.base.files import check_folder, refuse_existing, writing
+from mpidl.base.log import logger
 from mpidl.cli.arguments import DatasetArguments, OpenFunction, Plaintext, SameUnits, choose_opener
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.errors import ConfigError
-from mpidl.files import check_folder, refuse_existing, writing
-from mpidl.log import logger
 from mpidl.storage import open_output
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.log import replace_controls
 from mpidl.cli.arguments import Plaintext, Recipients
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
-from mpidl.log import replace_controls
 
 
 class ReportCommand(Command, frozen=True):
@@ -31,7 +31,7 @@ class ReportCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Write the report, and print its path and the advice."""
-        from mpidl.files import check_folder
+        from mpidl.base.files import check_folder
         from mpidl.report.facts import read_facts
         from mpidl.report.page import FILE, write_report
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import current_writer, logger, print_line, print_messages
 from mpidl.cli.arguments import Overrides, TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
-from mpidl.files.decoding import decode_json
-from mpidl.log import current_writer, logger, print_line, print_messages
 from mpidl.storage.settings import open_channel, site_security
 
 if TYPE_CHECKING:
@@ -114,12 +114,12 @@ def _configure(
 
 def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     """Return the bundle's configuration, set to stop at the bundle's step, without [security]."""
+    from mpidl.base.files.paths import expand_settings
+    from mpidl.base.usercode.allowed import distrust
     from mpidl.config import build_config
     from mpidl.config.inputs import EXPANDED
     from mpidl.config.load import override
-    from mpidl.files.paths import expand_settings
     from mpidl.migrations.run_settings import open_stored
-    from mpidl.usercode.allowed import distrust
 
     chosen = provenance.chosen
     tree = distrust(open_stored(chosen.configuration, provenance.jobs[-1].environment.get("mpidl")))

@@ -11,10 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.log import logger
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError, DataError, MpidlError, SecurityError
-from mpidl.log import logger
 
 
 class RewrapCommand(Command, frozen=True):

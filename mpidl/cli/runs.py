@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
+from mpidl.base.log import logger
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
 from mpidl.errors import DataError
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpidl.report.comparison import BaselineComparison
@@ -40,10 +40,10 @@ class RunsCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Print a table with a line for each run."""
-        from mpidl.files import check_folder
-        from mpidl.observe.plot import check_plot
+        from mpidl.base.files import check_folder
         from mpidl.report.comparison import BaselineComparison
         from mpidl.report.facts import describe_history, differences, label_validation_sets
+        from mpidl.report.plot import check_plot
         from mpidl.report.stored import COMPARISON
 
         as_page = self.plot is not None and self.plot.suffix == ".html"
@@ -97,7 +97,7 @@ def _record(
     run: TrainingRun, settings: dict[str, Any], comparison: BaselineComparison
 ) -> JsonObject:
     from mpidl.config.changes import list_changes
-    from mpidl.observe.metrics import find_final_test
+    from mpidl.report.metrics import find_final_test
 
     record = {"run": str(run.folder), "best": run.best, "settings": settings}
     if changes := list_changes(run.settings):
@@ -111,9 +111,9 @@ def _record(
 
 def _plot(runs: Sequence[TrainingRun], differing: Sequence[dict[str, Any]], path: Path) -> None:
     """Draw the curves of all runs, the best ones first."""
-    from mpidl.observe.plot import plot_charts
     from mpidl.report.charts import comparison_charts
     from mpidl.report.facts import RunFacts, rank_runs
+    from mpidl.report.plot import plot_charts
 
     facts = [RunFacts(r.folder, r.settings, r.records, metric=r.metric, best=r.best) for r in runs]
     order = rank_runs(facts)

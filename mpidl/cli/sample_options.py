@@ -11,7 +11,7 @@ from mpidl.cli.command import Flag, OptionGroup
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
-    from mpidl.data.prepare.planning import SampleChoice
+    from mpidl.importers.planning.planner import SampleChoice
 
 
 def row_range(text: str) -> tuple[int, int | None]:
@@ -88,11 +88,11 @@ class SampleFlags(OptionGroup, frozen=True):
 
     def choose(self, reading: ReadingOptions, *, shuffle: bool = False) -> SampleChoice:
         """Return the options of the planner."""
-        from mpidl.data.prepare.planning import SampleChoice
-        from mpidl.data.prepare.split_choice import SplitChoice
         from mpidl.data.schema.plan import OPEN, ReadingPlan
         from mpidl.data.schema.plan_options import read_picks
-        from mpidl.data.sources.layout.file_order import expand_patterns
+        from mpidl.importers.common.file_order import expand_patterns
+        from mpidl.importers.planning.planner import SampleChoice
+        from mpidl.importers.planning.split_choice import SplitChoice
 
         given = reading.for_source()
         if self.skip_unmatched:

@@ -37,10 +37,10 @@ class SealCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Encrypt the files, splitting them over the ranks. Collective."""
+        from mpidl.base.files import write_file
         from mpidl.cli.sealed_paths import UnfinishedDatasets, each_file, find_unfinished_datasets
         from mpidl.comm.context import init
         from mpidl.data.storage.comparison import compare_before_sealing
-        from mpidl.files import write_file
         from mpidl.security.sealing.files import seal_file
         from mpidl.security.sealing.keys import envelope_for
         from mpidl.storage.sealed import SUFFIX, is_sealed

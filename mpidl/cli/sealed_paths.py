@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 
+from mpidl.base.files.folders import list_temporary
+from mpidl.base.files.lock import LOCK_NAME, check_unlocked
+from mpidl.base.log import logger
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
 from mpidl.data.schema.manifest import NAME, STATE, WORK, report_unpublished
 from mpidl.errors import DataError, MpidlError
-from mpidl.files.folders import list_temporary
-from mpidl.files.lock import LOCK_NAME, check_unlocked
-from mpidl.log import logger
 from mpidl.security.sealing.files import JOURNAL
 from mpidl.storage import current_operation
 from mpidl.storage.sealed import SUFFIX, is_sealed

@@ -10,9 +10,9 @@ import os
 from pathlib import Path
 from typing import Annotated
 
+from mpidl.base.log import logger
 from mpidl.cli.arguments import SignerName
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.log import logger
 from mpidl.storage.journal import list_split_folders
 from mpidl.storage.sealed import signature_path
 from mpidl.storage.settings import site_security

@@ -27,7 +27,7 @@ class StageEnvCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Copy and unpack. Collective."""
-        from mpidl.data.staging.environment import stage_environment
+        from mpidl.cluster.packed_environment import stage_environment
         from mpidl.data.storage.locations import StageConfig
 
         context = init()

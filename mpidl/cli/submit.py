@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import structs
 
+from mpidl.base.log import WarningText, logger, route_notes
 from mpidl.cli.arguments import ContainerCommand, Faults, Overrides, check_alone, whole
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.launch import (
@@ -28,7 +29,6 @@ from mpidl.cli.launch import (
 )
 from mpidl.cluster.records import BATCH_COMMANDS, SERVE
 from mpidl.errors import ConfigError
-from mpidl.log import WarningText, logger, route_notes
 
 if TYPE_CHECKING:
     from mpidl.cluster.environment import JobEnvironment

@@ -18,6 +18,9 @@ from typing import Any
 import msgspec
 from msgspec import structs
 
+from mpidl.base.files import check_folder, reading, refuse_existing
+from mpidl.base.files.decoding import decode_tree
+from mpidl.base.log import WarningText, logger, route_notes
 from mpidl.cluster.checks import lacks_package
 from mpidl.cluster.environment import JobEnvironment, check_job_environment, run_in_image
 from mpidl.cluster.profile import ClusterProfile
@@ -28,9 +31,6 @@ from mpidl.cluster.shell import find_embedded_container
 from mpidl.cluster.sizing import JobOptions, JobWorkload
 from mpidl.cluster.submit import JobDraft, draft_run
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError
-from mpidl.files import check_folder, reading, refuse_existing
-from mpidl.files.decoding import decode_tree
-from mpidl.log import WarningText, logger, route_notes
 
 ERROR_FIELDS = ("what", "where", "remedy", "setting", "file", "option")
 

@@ -41,9 +41,9 @@ class SummaryCommand(Command, frozen=True):
     set: Annotated[tuple[str, ...], Flag(metavar="OPTION=VALUE")] = ()
 
     def run(self) -> JsonObject:
+        from mpidl.assembly.build import build_model
         from mpidl.backend.numpy_ops import NumpyOps
         from mpidl.config import read_model
-        from mpidl.modeling.build import build_model
         from mpidl.models.summary import sum_rows, summarize
 
         shape = _read_shape(self.input)

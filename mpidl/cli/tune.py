@@ -28,7 +28,7 @@ class TuneCommand(Command, frozen=True):
         """Time the algorithms and save the table. Collective."""
         from mpidl.collectives.dispatch import layout_key, table_path
         from mpidl.collectives.group import get_complete_group
-        from mpidl.performance import tune
+        from mpidl.report.performance import tune
 
         context = init()
         with context.fail_together("tuning"):

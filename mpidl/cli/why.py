@@ -10,14 +10,14 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+from mpidl.base.files import meant, read_toml
+from mpidl.base.log import logger
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.errors import DataError
-from mpidl.files import meant, read_toml
-from mpidl.log import logger
 
 if TYPE_CHECKING:
-    from mpidl.fault.diagnosis import Verdict
-    from mpidl.fault.flight import Flight
+    from mpidl.comm.fault.diagnosis import Verdict
+    from mpidl.comm.fault.flight import Flight
 
 FRAMES, FRAMES_WAITED = 16, 4  # stack frames shown for a failed rank, and for a waiting rank
 COLLECTIVES = 4
@@ -41,9 +41,9 @@ class WhyCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Print the diagnosis, a table of the ranks, and their last collectives and stacks."""
-        from mpidl.fault.diagnosis import diagnose, state
-        from mpidl.fault.flight import jobs, look
-        from mpidl.observe.verification import read_verification
+        from mpidl.comm.fault.diagnosis import diagnose, state
+        from mpidl.comm.fault.flight import jobs, look
+        from mpidl.report.verification import read_verification
 
         run_folder = find_run(self.folder)
         job_folders = jobs(run_folder)
@@ -75,7 +75,7 @@ def find_run(named: Path) -> Path:
     from mpidl.cli.jobs import is_meant, is_task
     from mpidl.cluster.jobs import find_statuses
     from mpidl.cluster.records import load_records
-    from mpidl.fault.flight import batch_folder
+    from mpidl.comm.fault.flight import batch_folder
 
     if batch_folder(named).is_dir():
         return batch_folder(named)
@@ -123,7 +123,7 @@ def _print(verdict: Verdict, flights: list[Flight], findings: list[str]) -> None
 
 
 def _print_table(flights: list[Flight], verdict: Verdict) -> None:
-    from mpidl.fault.diagnosis import state
+    from mpidl.comm.fault.diagnosis import state
 
     end = max(flight.seen for flight in flights)
     rows = [("rank", "node", "step", "phase", "for", "state")]

@@ -13,7 +13,7 @@ import os
 from collections.abc import Sequence
 from itertools import pairwise
 
-from mpidl.environment import JOB_VARIABLE
+from mpidl.base.environment import JOB_VARIABLE
 
 
 def carry_as_arguments(launcher: Sequence[str], rank: Sequence[str]) -> list[str]:

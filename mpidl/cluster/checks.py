@@ -10,8 +10,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.adapter.tracking.failures import may_need_gpu
+from mpidl.assembly.build import build_for_data, check_built_model
+from mpidl.assembly.custom.build import build_step_model, is_custom
+from mpidl.assembly.custom.settings import check_settings, check_standard
+from mpidl.assembly.datasets import check_supported, open_reader, open_split
+from mpidl.assembly.inputs import choose_task
+from mpidl.assembly.module_search import InterfaceSearch, may_be_due_to_made_up_values
+from mpidl.assembly.unpaired import build_or_unpair
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.backend.select import backend_name
+from mpidl.base.log import logger
 from mpidl.cluster import sizing
 from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import Partition, clock
@@ -32,16 +41,7 @@ from mpidl.errors import (
     SecurityError,
     is_out_of_memory,
 )
-from mpidl.log import logger
-from mpidl.modeling.build import build_for_data, check_built_model
-from mpidl.modeling.custom.build import build_step_model, is_custom
-from mpidl.modeling.custom.settings import check_settings, check_standard
-from mpidl.modeling.datasets import check_supported, open_reader, open_split
-from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.module_search import InterfaceSearch, may_be_due_to_made_up_values
-from mpidl.modeling.unpaired import build_or_unpair
 from mpidl.nn import Model
-from mpidl.nn.torch.tracking.failures import may_need_gpu
 from mpidl.storage import site_security
 from mpidl.task import Task, regrid
 from mpidl.task.spec import CUSTOM

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import mpidl
+from mpidl.base.environment import current_image
+from mpidl.base.log import logger
 from mpidl.cluster.image import ImageFacts
 from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers import Scheduler
@@ -25,9 +27,7 @@ from mpidl.cluster.shell import (
     write_container,
     write_setup,
 )
-from mpidl.environment import current_image
 from mpidl.errors import ConfigError, PlatformError
-from mpidl.log import logger
 
 SETTING = "cluster.container"
 PAGE = "docs/reference/containers.md"

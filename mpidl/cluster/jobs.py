@@ -10,14 +10,14 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.files.masking import hide_secrets
 from mpidl.checkpoint.restarts import read_saved
 from mpidl.cluster.records import Submission, load_records
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.schedulers.base import TRY_LATER, JobState, NoAnswerError, Scheduler
 from mpidl.cluster.submit import submit_script
+from mpidl.comm.fault import flight
 from mpidl.errors import ConfigError, PlatformError
-from mpidl.fault import flight
-from mpidl.files.masking import hide_secrets
 from mpidl.launch.supervisor.notes import JobNotes
 
 TAIL = 1 << 16  # bytes at the end of a log or of metrics

@@ -10,6 +10,7 @@ import re
 import shutil
 from collections.abc import Sequence
 
+from mpidl.base.log import logger
 from mpidl.cluster.environment import PAGE, JobEnvironment, is_active_python
 from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers import JobRequest, Scheduler
@@ -24,7 +25,6 @@ from mpidl.cluster.shell import (
 from mpidl.comm import vendor
 from mpidl.comm.launcher import parse_srun_types
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 
 SETTING = "cluster.launcher"
 NAME_IT = (

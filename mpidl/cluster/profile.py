@@ -13,12 +13,12 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from mpidl.base.environment import CLUSTER
+from mpidl.base.files import read_toml, write_comment, write_file, write_value
 from mpidl.cluster.schedulers import SCHEDULERS, find_scheduler
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.cluster.schedulers.slurm_options import option_value
-from mpidl.environment import CLUSTER
 from mpidl.errors import ConfigError, PlatformError, nearest
-from mpidl.files import read_toml, write_comment, write_file, write_value
 from mpidl.options import NotNegative, OneOf, Place, Section, documented
 
 # These values are inserted into job scripts, so they must not contain line breaks

@@ -12,6 +12,8 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
+from mpidl.base.files import meant
+from mpidl.base.log import logger
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.records import SERVE
 from mpidl.cluster.schedulers import find_scheduler
@@ -19,10 +21,8 @@ from mpidl.cluster.script import JobKind, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, Settings
 from mpidl.cluster.submit import REQUIRE_GPUS, JobDraft, plan_request
 from mpidl.errors import ConfigError, os_remedy
-from mpidl.files import meant
 from mpidl.launch.identity import find_script_code
 from mpidl.launch.settings import has_python_header
-from mpidl.log import logger
 
 SCRIPT, NOTEBOOK = ".py", ".ipynb"
 # Packages that can distribute work across ranks

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from mpidl.environment import JOBS
+from mpidl.base.environment import JOBS
+from mpidl.base.files import sharedfs, write_file
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.errors import UNDECODABLE, DataError
-from mpidl.files import sharedfs, write_file
-from mpidl.files.decoding import decode_json
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.log import logger
 from mpidl.migrations.stamps import FormatStamp, add_version, check_version
 
 if TYPE_CHECKING:

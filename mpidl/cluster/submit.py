@@ -13,6 +13,11 @@ from pathlib import Path
 from msgspec import structs
 
 from mpidl.backend.select import backend_name
+from mpidl.base.environment import BACKEND
+from mpidl.base.files import read_toml
+from mpidl.base.files.masking import hide_secrets
+from mpidl.base.files.paths import expand_settings
+from mpidl.base.log import logger
 from mpidl.cluster.checks import (
     check_fault,
     check_gpus,
@@ -36,20 +41,15 @@ from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import NoAnswerError
 from mpidl.cluster.script import JobKind, Script, rank_program, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, overrides, size_job
+from mpidl.comm.fault.injection import parse
 from mpidl.config import Config, load_config
 from mpidl.config.features import RunFeatures
 from mpidl.config.inputs import EXPANDED
 from mpidl.config.load import build_config, check_inputs, override
-from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, MpidlError, PlatformError
-from mpidl.fault.injection import parse
-from mpidl.files import read_toml
-from mpidl.files.masking import hide_secrets
-from mpidl.files.paths import expand_settings
 from mpidl.launch.identity import note_submitted_code
 from mpidl.launch.settings import RUNS
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.log import logger
 from mpidl.storage.settings import check_job_lifetime, site_security
 
 STATE = ".jobs"  # in the run directory, since the nodes may be unable to write to the home

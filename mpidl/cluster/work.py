@@ -11,19 +11,19 @@ from itertools import count
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from mpidl.cluster.schedulers.base import parse_count
-from mpidl.errors import is_access_failure
-from mpidl.files import sharedfs
-from mpidl.files.outages import (
+from mpidl.base.files import sharedfs
+from mpidl.base.files.outages import (
     ignoring_outages,
     try_twice,
 )
+from mpidl.base.log import logger
+from mpidl.cluster.schedulers.base import parse_count
+from mpidl.errors import is_access_failure
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.identity import NAME, read_run_record
 from mpidl.launch.settings import PLACEHOLDER
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.launch.supervisor.rule import MAX_IDLE
-from mpidl.log import logger
 
 COMPARED = 16  # newest files whose contents `identify_files` reads
 TAIL = 1 << 20

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import cache
 
+from mpidl.base.registry import Registry
 from mpidl.collectives.ring import ring, ring_all_gather
 from mpidl.collectives.schedule import (
     NOTHING,
@@ -25,7 +26,6 @@ from mpidl.collectives.schedule import (
     block_ranges,
     pair_ranges,
 )
-from mpidl.registry import Registry
 
 
 def any_size(rank: int, size: int, length: int, core_algorithm: Algorithm) -> Schedule:

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
-from mpidl.accelerator.gpus import current_gpu, hardware_id
-from mpidl.accelerator.process import this_process
 from mpidl.backend import Ops
 from mpidl.backend.select import (
     ChosenBackend,
@@ -19,8 +17,10 @@ from mpidl.backend.select import (
     name_rank,
     settle,
 )
+from mpidl.base.accelerator.gpus import current_gpu, hardware_id
+from mpidl.base.accelerator.process import this_process
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
-from mpidl.log import logger
 
 _notice_once, _warn_once = cache(logger.notice), cache(logger.warning)
 

@@ -16,8 +16,8 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from mpidl.accelerator.array import numpy_dtype
-from mpidl.accelerator.streams import TensorStream
+from mpidl.base.accelerator.array import numpy_dtype
+from mpidl.base.accelerator.streams import TensorStream
 from mpidl.collectives import checks
 from mpidl.comm.transport import array_module, is_device
 from mpidl.errors import CollectiveError
@@ -27,7 +27,7 @@ CPU, PINNED, MANAGED = 1, 3, 13  # DLPack device types that the host can read
 
 @cache
 def _converter() -> ModuleType:
-    from mpidl.accelerator import tensors
+    from mpidl.base.accelerator import tensors
 
     return tensors
 

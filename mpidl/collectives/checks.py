@@ -23,8 +23,8 @@ from mpidl.comm.transport import array_module
 from mpidl.errors import CollectiveError, SecurityError, nearest
 
 if TYPE_CHECKING:
+    from mpidl.base.registry import Registry
     from mpidl.collectives.group import Group
-    from mpidl.registry import Registry
 
 FIRST_TAG, TAGS = 128, 30_011  # message tags of collectives
 LEAST_TAG_UB = 32_767  # what every MPI library allows

@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpidl.accelerator import gpus
+from mpidl.base.accelerator import gpus
+from mpidl.base.environment import GPU_AWARE, NCCL
+from mpidl.base.log import logger
 from mpidl.collectives.reduction import MEAN, OPERATIONS, is_half
 from mpidl.collectives.schedule import Range, block_range
 from mpidl.comm import objects
 from mpidl.comm.device import gpu_aware, nccl
 from mpidl.comm.transport import array_module
-from mpidl.environment import GPU_AWARE, NCCL
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

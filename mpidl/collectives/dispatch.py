@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.accelerator.array import TensorArray
-from mpidl.accelerator.streams import TensorEvent
+from mpidl.base.accelerator.array import TensorArray
+from mpidl.base.accelerator.streams import TensorEvent
 from mpidl.collectives import algorithms, checks
 from mpidl.collectives.algorithms import ALL_REDUCE, fixed_order, hierarchical, rabenseifner
 from mpidl.collectives.execute import execute, message_tag

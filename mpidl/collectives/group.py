@@ -9,15 +9,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
 import numpy as np
 
-from mpidl.accelerator.array import TensorArray
-from mpidl.accelerator.gpus import sees_gpus
-from mpidl.accelerator.process import is_cupy, this_process
 from mpidl.backend.kernels import load_library
+from mpidl.base.accelerator.array import TensorArray
+from mpidl.base.accelerator.gpus import sees_gpus
+from mpidl.base.accelerator.process import is_cupy, this_process
+from mpidl.base.environment import GPU_AWARE, GUARD
+from mpidl.base.log import logger
 from mpidl.collectives.placement import BackendSurvey, may_use_cupy
 from mpidl.collectives.plans import PLANS, PlanCache
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.collectives.tuning import load_user_table
-from mpidl.comm import losses, mpi, objects, watchdog
+from mpidl.comm import losses, mpi, objects
 from mpidl.comm.activity import (
     CREATION,
     Activity,
@@ -29,15 +31,14 @@ from mpidl.comm.activity import (
 )
 from mpidl.comm.context import Context, get_communicator
 from mpidl.comm.device.nccl import CommunicatorKey
+from mpidl.comm.hangs import watchdog
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
 from mpidl.comm.reservation import Reservation, find_reservation, number_nodes
 from mpidl.comm.resources import current_run
 from mpidl.comm.transport import array_module, has_device
-from mpidl.environment import GPU_AWARE, GUARD
 from mpidl.errors import CollectiveError
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

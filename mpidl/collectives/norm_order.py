@@ -15,7 +15,7 @@ import numpy as np
 from mpidl.collectives.api import all_reduce
 from mpidl.collectives.group import Group
 from mpidl.comm import objects
-from mpidl.comm.missing_ranks import format_missing_ranks
+from mpidl.comm.hangs.missing_ranks import format_missing_ranks
 from mpidl.errors import ConfigError
 
 SAME_PATH = "let all ranks take the same path through the module"

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mpidl.accelerator.process import this_process
 from mpidl.backend.select import has_gpus
+from mpidl.base.accelerator.process import this_process
 from mpidl.comm import mpi
 from mpidl.comm.protected import clone
 from mpidl.comm.transport import has_device

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl.environment import TUNE
+from mpidl.base.environment import TUNE
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE
-from mpidl.files.decoding import decode_json
 
 TABLE_VERSION = 1
 

@@ -1,6 +1,6 @@
 """Records which collective is in progress on each communicator.
 
-The watchdog (`mpidl.comm.watchdog`) reads these records to find the ranks that are missing
+The watchdog (`mpidl.comm.hangs.watchdog`) reads these records to find the ranks that are missing
 from a collective. A communicator wrapped by `watched` records its collectives automatically. For
 collectives that are enqueued on a GPU, CUDA events show when they complete.
 """
@@ -17,7 +17,7 @@ from functools import cache, lru_cache
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mpidl.accelerator.streams import TensorStream
+from mpidl.base.accelerator.streams import TensorStream
 from mpidl.comm import codec, mpi
 from mpidl.comm.journal import BEGUN, ENDED, latest
 from mpidl.comm.protected import is_protected

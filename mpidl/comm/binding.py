@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from mpidl.base.environment import BIND
 from mpidl.comm import launcher
-from mpidl.environment import BIND
 from mpidl.errors import PlatformError
 
 

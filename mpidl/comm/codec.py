@@ -22,9 +22,9 @@ import numpy as np
 from msgspec.msgpack import Ext
 from numpy.typing import NDArray
 
+from mpidl.base.files.decoding import analyzed, decode_msgpack
+from mpidl.base.messages import MessageText
 from mpidl.errors import CollectiveError
-from mpidl.files.decoding import analyzed, decode_msgpack
-from mpidl.messages import MessageText
 
 _TUPLE, _SET, _FROZENSET, _PAIRS, _INTEGER, _COMPLEX, _ARRAY, _SCALAR = range(1, 9)
 _ARRAY_DATA = 1  # the extension type that `_ARRAY` and `_SCALAR` contain

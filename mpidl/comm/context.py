@@ -23,18 +23,20 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 import numpy as np
 
-from mpidl.accelerator.gpus import explain_invalid_index
-from mpidl.accelerator.process import this_process
-from mpidl.comm import binding, launcher, losses, mpi, objects, watchdog
+from mpidl.base.accelerator.gpus import explain_invalid_index
+from mpidl.base.accelerator.process import this_process
+from mpidl.base.environment import CHANNEL, SECURITY, THREAD_LEVEL
+from mpidl.base.log import flush_logs, logger, print_traceback
+from mpidl.comm import binding, launcher, losses, mpi, objects
 from mpidl.comm.activity import Activity, numbers_in_world, watched
 from mpidl.comm.binding import Cores
+from mpidl.comm.hangs import watchdog
 from mpidl.comm.mpi import ABORT_LIMIT, ends_process, set_limit
 from mpidl.comm.nodes import handshake
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS, is_protected
 from mpidl.comm.rendezvous import barrier_at_start
 from mpidl.comm.reservation import find_reservation, reserve_group
-from mpidl.environment import CHANNEL, SECURITY, THREAD_LEVEL
 from mpidl.errors import (
     ConfigError,
     MissedCollectiveError,
@@ -43,7 +45,6 @@ from mpidl.errors import (
     is_memory_error,
     wrap,
 )
-from mpidl.log import flush_logs, logger, print_traceback
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -15,8 +15,8 @@ from pathlib import Path
 from types import FunctionType, GeneratorType
 from typing import TYPE_CHECKING
 
+from mpidl.base.usercode.local import is_installed
 from mpidl.comm import mpi
-from mpidl.usercode.local import is_installed
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from mpidl.environment import RANK_VARIABLES
-from mpidl.environment import SIZE_VARIABLES as SIZE_VARIABLES
-from mpidl.environment import job_id as job_id
+from mpidl.base.environment import RANK_VARIABLES
+from mpidl.base.environment import SIZE_VARIABLES as SIZE_VARIABLES
+from mpidl.base.environment import job_id as job_id
 from mpidl.errors import PlatformError
 
 # With PMIx, PALS exports only the number of ranks on the node, which is a lower bound.

@@ -25,14 +25,14 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from mpidl.base.environment import RANK_VARIABLES, WATCHDOG
+from mpidl.base.extras import PIP_INSTALL
+from mpidl.base.log import logger
+from mpidl.base.patches.abort_status import on_abort_status
 from mpidl.comm import launcher
 from mpidl.comm.signals import keeping_hangup_handler
 from mpidl.comm.thread_level import list_level_notes, requested_level
-from mpidl.environment import RANK_VARIABLES, WATCHDOG
 from mpidl.errors import LOST, ConfigError, PlatformError
-from mpidl.extras import PIP_INSTALL
-from mpidl.log import logger
-from mpidl.patches.abort_status import on_abort_status
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.messages import MessageText, Parts, text_from_parts
 from mpidl.comm import mpi
 from mpidl.comm.activity import recorded
 from mpidl.comm.codec import pack as pack
@@ -26,7 +27,6 @@ from mpidl.errors import (
     find_reason,
     with_reason,
 )
-from mpidl.messages import MessageText, Parts, text_from_parts
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from mpidl.files.outages import count_waits
+from mpidl.base.files.outages import count_waits
 
 # Flight recorder files store indices into this tuple, so append new phases at the end. "reduce" is
 # the communication not overlapped with the backward pass; "update" is the optimizer step.

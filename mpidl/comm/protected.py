@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mpidl.base.registry import Registry
 from mpidl.comm import mpi
 from mpidl.errors import SecurityError
-from mpidl.registry import Registry
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

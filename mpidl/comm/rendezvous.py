@@ -11,13 +11,18 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.comm import mpi, objects
 from mpidl.comm.activity import meeting_of
+from mpidl.comm.hangs.missing_ranks import (
+    DEADLOCK_REMEDY,
+    NAMED,
+    explain_setup,
+    format_missing_ranks,
+)
 from mpidl.comm.hangs.stacks import ThreadStack, at_line
-from mpidl.comm.missing_ranks import DEADLOCK_REMEDY, NAMED, explain_setup, format_missing_ranks
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, PATIENCE, ends_process, say_waiting
 from mpidl.errors import LOST, CollectiveError
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -10,7 +10,7 @@ import os
 import sys
 from types import ModuleType
 
-from mpidl.environment import THREAD_LEVEL
+from mpidl.base.environment import THREAD_LEVEL
 
 LOST_FEATURES = (
     "the watchdog cannot identify missing ranks; communication, staging and MPI-IO do not run in "

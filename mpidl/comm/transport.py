@@ -22,10 +22,10 @@ from typing import Any, ParamSpec, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.accelerator.array import TensorArray, tensor_module
-from mpidl.accelerator.gpus import current_gpu
-from mpidl.accelerator.process import has_cuda_context, is_cupy, using_gpu
-from mpidl.accelerator.streams import TensorEvent, TensorStream
+from mpidl.base.accelerator.array import TensorArray, tensor_module
+from mpidl.base.accelerator.gpus import current_gpu
+from mpidl.base.accelerator.process import has_cuda_context, is_cupy, using_gpu
+from mpidl.base.accelerator.streams import TensorEvent, TensorStream
 from mpidl.comm import mpi
 
 _Arguments = ParamSpec("_Arguments")

@@ -12,12 +12,12 @@ from typing import Annotated, Any, ClassVar
 
 from numpy.typing import NDArray
 
+from mpidl.base.registry import Choice, Registry
 from mpidl.collectives import Group
 from mpidl.collectives.dispatch import goes_by_nccl
 from mpidl.comm.transport import is_device
 from mpidl.optim import RunState
 from mpidl.options import OneOf, Place, Section
-from mpidl.registry import Choice, Registry
 
 # the tensors in a bucket: (start, stop, shape), elements counted from the beginning of the bucket
 Layout = Sequence[tuple[int, int, tuple[int, ...]]]

@@ -18,6 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import ops_for
+from mpidl.base.log import logger
+from mpidl.base.usercode.inspection import find_instances, loaded
 from mpidl.collectives import Group, all_gather, checks, ring, run_rounds
 from mpidl.collectives.algorithms import exchange_pairs
 from mpidl.collectives.dispatch import exchange_by_nccl
@@ -29,9 +31,7 @@ from mpidl.comm.transport import array_module, is_device
 from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite
 from mpidl.errors import CollectiveError
-from mpidl.log import logger
 from mpidl.optim import RunState
-from mpidl.usercode.inspection import find_instances, loaded
 
 FLUSH = Exchange(0, NOTHING, 0, NOTHING, False)  # empty round that completes the pending one
 DAMPED_FEEDBACK = 0.03  # see `Sign`

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
+from mpidl.base.usercode.allowed import find_code
+from mpidl.base.usercode.code import Code, is_code
 from mpidl.data.storage.locations import has_secret
 from mpidl.errors import ConfigError, nearest
 from mpidl.options import Place, Rate, Section
-from mpidl.usercode.allowed import find_code
-from mpidl.usercode.code import Code, is_code
 
 CALLBACKS = "train.callbacks"
 _codes: dict[tuple[str, str], Code] = {}  # by name and checksum: what was checked is what runs

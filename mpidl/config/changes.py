@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_tree
 from mpidl.config.inputs import WRITER
 from mpidl.errors import UNDECODABLE
-from mpidl.files.decoding import decode_tree
 
 CHANGES = f"{WRITER}.changes"
 _LENGTHS = "train.epochs", "train.steps", "train.max_steps"

@@ -8,13 +8,13 @@ from typing import Annotated, Any, Literal, Self
 from msgspec import Meta, field
 from msgspec.structs import replace
 
+from mpidl.base.usercode.allowed import DATA_CODE_KEYS, find_code, is_agreed
+from mpidl.base.usercode.code import Code
 from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
 from mpidl.data.loading.sampler import READ_BYTES, WINDOW_BYTES
 from mpidl.data.storage.locations import has_secret
 from mpidl.errors import ConfigError
 from mpidl.options import Place, Positive, Rate, Section
-from mpidl.usercode.allowed import DATA_CODE_KEYS, find_code, is_agreed
-from mpidl.usercode.code import Code
 
 Split = Literal["validation", "test"]
 # `check` tests the strings: a pattern in these unions corrupts the memory of msgspec 0.22.

@@ -15,11 +15,11 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from mpidl.base.extras import freezing_imports
+from mpidl.base.usercode.code import SUFFIX
+from mpidl.base.usercode.execution import find_module
 from mpidl.comm.context import Context
 from mpidl.config.load import list_strings, read_tree
-from mpidl.extras import freezing_imports
-from mpidl.usercode.code import SUFFIX
-from mpidl.usercode.execution import find_module
 
 # Importing these packages cannot affect how PyTorch starts.
 NEUTRAL_PACKAGES = frozenset({"numpy", "h5py", *sys.stdlib_module_names})

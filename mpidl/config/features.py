@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
+from mpidl.base.usercode.code import is_code
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.encryption import SCOPES, has_traffic, requested_scope
@@ -30,7 +31,6 @@ from mpidl.sync.conflicts import (
 from mpidl.sync.strategy import describe_strategy
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
-from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
     from mpidl.config.load import Config
@@ -221,7 +221,7 @@ class RunFeatures:
         if not is_code(model.name):
             return hasattr(model.options, "synchronized")
         module = model.chosen.plain_module(asdict(model.options))
-        from mpidl.nn.torch.batch_norm import batch_norms
+        from mpidl.adapter.batch_norm import batch_norms
 
         return any(True for _ in batch_norms(module))
 

@@ -9,14 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.files.paths import map_settings
+from mpidl.base.usercode.code import SUFFIX
 from mpidl.config.data import DataConfig
 from mpidl.data.admission import manifest_digest
 from mpidl.data.custom.names import is_custom_dataset, names_dataset
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.files.paths import map_settings
 from mpidl.storage import SECURITY_PATHS
-from mpidl.usercode.code import SUFFIX
 
 # Settings that name what a run reads
 INPUTS = (

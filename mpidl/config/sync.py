@@ -8,9 +8,9 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import Meta
 
+from mpidl.base.registry import Choice, Registry
 from mpidl.errors import ConfigError
 from mpidl.options import LARGEST, NotNegative, NotNegativeNumber, OneOf, Place
-from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES, RunInfo
 
 WARMUP_LENGTHS = ("warmup_steps", "warmup_epochs")

@@ -13,7 +13,7 @@ Concepts and the modules that own them:
 * The grid of a field; reading it; comparing two grids: `schema/grid.py`;
   `sources/grids/reading.py`; `schema/grid_comparison.py`.
 * The axes of a field; their arrangement for a run: `schema/axes.py`;
-  `mpidl/modeling/fields/arrangement.py`.
+  `mpidl/assembly/fields/arrangement.py`.
 * Boxes of large samples, and samples of different sizes: `volumes.py`.
 * A dataset that grows: journals, commits, parts of samples: `prepare/growing`.
 * Streaming records from files; templates: `records/files.py`; `records/template.py`.
@@ -22,16 +22,16 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
+from mpidl.base.registry import export_lazily
 from mpidl.data.loading.loader import Batch, Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, Shard
 from mpidl.data.storage.reader import Reader
-from mpidl.registry import export_lazily
 
 if TYPE_CHECKING:
-    from mpidl.data.prepare.appending import ShardWriter
-    from mpidl.data.prepare.growing.parts import FieldPart
+    from mpidl.data.writing.parts import FieldPart
+    from mpidl.data.writing.shard_writer import ShardWriter
 
 __all__ = [
     "Batch",
@@ -47,6 +47,6 @@ __all__ = [
 
 export_lazily(
     __name__,
-    "mpidl.data.prepare.appending:ShardWriter",
-    "mpidl.data.prepare.growing.parts:FieldPart",
+    "mpidl.data.writing.shard_writer:ShardWriter",
+    "mpidl.data.writing.parts:FieldPart",
 )

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
+from mpidl.base.log import logger
 from mpidl.data.schema.axes import channels_of
 from mpidl.data.schema.field import (
     WHOLE,
@@ -31,7 +32,6 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.data.storage.reader import Reader
-from mpidl.log import logger
 
 SETTING = "data.by_position = true"
 Alignments = Mapping[str, GridAlignment]

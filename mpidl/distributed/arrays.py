@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from mpidl.accelerator.array import TensorArray
-from mpidl.accelerator.process import is_cupy
+from mpidl.base.accelerator.array import TensorArray
+from mpidl.base.accelerator.process import is_cupy
+from mpidl.base.patches.devices import copy_each
 from mpidl.collectives.buffers import FlatBuffer as FlatBuffer
 from mpidl.collectives.buffers import TensorBuffer as TensorBuffer
 from mpidl.collectives.buffers import awaited as awaited
 from mpidl.collectives.buffers import checked_buffer as checked_buffer
 from mpidl.comm.transport import array_module
-from mpidl.patches.devices import copy_each
 
 
 def all_reduce_grouped(

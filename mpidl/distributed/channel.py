@@ -24,15 +24,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.accelerator.array import TensorArray
+from mpidl.base.accelerator.array import TensorArray
+from mpidl.base.log import logger
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.reduction import FLOAT16, NUMBERS, OP_CODES
 from mpidl.comm import mpi
+from mpidl.comm.hangs.watchdog import bounded_in_finalize
 from mpidl.comm.transport import SideStream, ThreadDevice, follow, is_device
-from mpidl.comm.watchdog import bounded_in_finalize
 from mpidl.distributed.arrays import FlatBuffer, split_into
 from mpidl.errors import CollectiveError, MpidlError, wrap
-from mpidl.log import logger
 
 try:
     from mpidl._kernels.fast_shared import address as _fast_address

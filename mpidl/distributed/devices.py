@@ -9,14 +9,14 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
-from mpidl.accelerator.array import TensorArray, tensor_module
-from mpidl.accelerator.cupy_view import has_cupy_view
-from mpidl.accelerator.gpus import describe_device
+from mpidl.base.accelerator.array import TensorArray, tensor_module
+from mpidl.base.accelerator.cupy_view import has_cupy_view
+from mpidl.base.accelerator.gpus import describe_device
+from mpidl.base.log import logger
 from mpidl.collectives import Group
 from mpidl.collectives.buffers import is_tensor as is_tensor
 from mpidl.collectives.device import warn_of_host_memory
 from mpidl.collectives.dispatch import goes_by_nccl
-from mpidl.log import logger
 
 _is_reported = False
 

@@ -13,8 +13,9 @@ import numpy as np
 
 from mpidl.collectives import Group, checks
 from mpidl.comm import context as ranks
-from mpidl.comm import mpi, watchdog
+from mpidl.comm import mpi
 from mpidl.comm.context import Context
+from mpidl.comm.hangs import watchdog
 from mpidl.distributed import devices
 from mpidl.distributed.channel import Channel, Handle, Operation
 from mpidl.distributed.paddle.spelling import with_paddle_arguments

@@ -24,14 +24,14 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.collectives import Group
 from mpidl.comm import mpi, objects
+from mpidl.comm.hangs.watchdog import bounded_in_finalize
 from mpidl.comm.transport import ThreadDevice
-from mpidl.comm.watchdog import bounded_in_finalize
 from mpidl.distributed.channel import Handle
 from mpidl.distributed.groups import ProcessGroup
 from mpidl.errors import CollectiveError
-from mpidl.log import logger
 
 JOIN, UNNAMED = "join", "unnamed "
 DEADLOCK_SECONDS = 2.0  # time for other threads to start the calls that the main threads wait for

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from mpidl import collectives
-from mpidl.accelerator.process import is_cupy
+from mpidl.base.accelerator.process import is_cupy
 from mpidl.collectives import Group, checks
 from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord

@@ -13,32 +13,32 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from mpidl import step
-from mpidl.data.records.template import INPUTS, show_content
-from mpidl.data.sources.image_decoding import ImageOptions
+from mpidl.base.extras import load_extra
+from mpidl.base.usercode.construction import construction_options
+from mpidl.base.usercode.stored_models import stored_folder
 from mpidl.errors import ConfigError, DataError, MpidlError, SecurityError
-from mpidl.extras import load_extra
-from mpidl.options import NotNegative
-from mpidl.pretrained.folder import ModelFolder, loading, open_folder, unsupported_model
-from mpidl.pretrained.preview import describe_classes, describe_example, match_classes
-from mpidl.pretrained.processor import (
+from mpidl.importers.common.image_decoding import ImageOptions
+from mpidl.importers.records.template import INPUTS, show_content
+from mpidl.models.pretrained.folder import ModelFolder, loading, open_folder, unsupported_model
+from mpidl.models.pretrained.preview import describe_classes, describe_example, match_classes
+from mpidl.models.pretrained.processor import (
     IGNORED,
     EncodedRecord,
     ModelKind,
     Processor,
 )
+from mpidl.options import NotNegative
 from mpidl.storage import current_operation
-from mpidl.usercode.construction import construction_options
-from mpidl.usercode.stored_models import stored_folder
 
 torch = load_extra("torch", "fine-tuning a Hugging Face model")
 
+from mpidl.adapter.memory import KEPT_IF_SHARDED, keep_memory  # noqa: E402
 from mpidl.finetune.padding_free import (  # noqa: E402
     concatenate_records,
     separates_records,
     warn_once,
 )
-from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory  # noqa: E402
-from mpidl.pretrained.model import (  # noqa: E402
+from mpidl.models.pretrained.model import (  # noqa: E402
     PretrainedModule,
     has_dynamic_positions,
     load_transformer,

@@ -13,9 +13,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from mpidl.log import logger
-from mpidl.pretrained.model import find_logit_error, find_other_layers, has_experts, unwrap_adapter
-from mpidl.pretrained.processor import IGNORED
+from mpidl.base.log import logger
+from mpidl.models.pretrained.model import (
+    find_logit_error,
+    find_other_layers,
+    has_experts,
+    unwrap_adapter,
+)
+from mpidl.models.pretrained.processor import IGNORED
 
 ROW_TOKENS = 1024  # a longer record gets a row of its own
 _VERDICTS: dict[tuple[str, str], bool] = {}  # an attribute would count as state of the training

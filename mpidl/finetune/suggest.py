@@ -10,6 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpidl.base.extras import load_extra
+from mpidl.base.log import logger
+from mpidl.base.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
 from mpidl.config.suggest.facts import Block, Setting, power_below
 from mpidl.config.suggest.training import suggest_micro_batches
 from mpidl.data import Reader
@@ -17,7 +20,6 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import ConfigError, DataError
-from mpidl.extras import load_extra
 from mpidl.finetune.memory import GPU_GIB, MemoryPlan, ModelSize, plan_memory
 from mpidl.finetune.modules import (
     LABEL,
@@ -28,12 +30,10 @@ from mpidl.finetune.modules import (
     quantized_base_error,
     read_head_classes,
 )
-from mpidl.log import logger
-from mpidl.pretrained.folder import ModelFolder, loading
-from mpidl.pretrained.model import check_model_support, find_auto_class
-from mpidl.pretrained.preview import TokenCounts
-from mpidl.pretrained.processor import ModelKind, Processor
-from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
+from mpidl.models.pretrained.folder import ModelFolder, loading
+from mpidl.models.pretrained.model import check_model_support, find_auto_class
+from mpidl.models.pretrained.preview import TokenCounts
+from mpidl.models.pretrained.processor import ModelKind, Processor
 
 MAX_CHECKED = 20_000  # records of a dataset that are encoded in advance
 LARGE = 10**9  # parameters from which frozen weights keep their 16-bit dtype

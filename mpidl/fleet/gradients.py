@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.collectives import Group, all_reduce
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.optim import Optimizer
 from mpidl.step import passes_per_rank

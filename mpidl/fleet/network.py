@@ -10,6 +10,15 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
+from mpidl.assembly.build import build_strategy, localize_batch_norm
+from mpidl.assembly.handbuilt.metadata import ModelDescriber, check_normalization
+from mpidl.assembly.handbuilt.normalization import Normalization
+from mpidl.assembly.replicas import (
+    checksum_normalization,
+    checksum_parameters,
+    describe_differences,
+)
+from mpidl.base.log import logger
 from mpidl.checkpoint import Snapshot
 from mpidl.collectives import all_reduce, broadcast
 from mpidl.comm import mpi, objects, phases
@@ -25,15 +34,6 @@ from mpidl.fleet.gradients import BackwardPasses, StepUnlessIdle
 from mpidl.fleet.safeguards import LoopSafeguards
 from mpidl.fleet.saving import PASSES, STEPS, LoopCheckpoints, configure_loop, name_optimizer
 from mpidl.fleet.stopping import stops
-from mpidl.log import logger
-from mpidl.modeling.build import build_strategy, localize_batch_norm
-from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
-from mpidl.modeling.handbuilt.normalization import Normalization
-from mpidl.modeling.replicas import (
-    checksum_normalization,
-    checksum_parameters,
-    describe_differences,
-)
 from mpidl.nn import Model, WholeStorage
 from mpidl.nn.ranks import describe_joined_norms, list_joined_norms, state_arithmetic
 from mpidl.optim import Optimizer, RunState, Stateful

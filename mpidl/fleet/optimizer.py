@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
 
+from mpidl.assembly.handbuilt.metadata import ModelDescriber
+from mpidl.assembly.handbuilt.normalization import Normalization
 from mpidl.backend import Array
 from mpidl.backend.array import as_number
 from mpidl.backend.pickling import NotCopyableError, copy_shallowly
@@ -20,8 +22,6 @@ from mpidl.fleet.network import LoopNetwork
 from mpidl.fleet.pytorch import reject_pytorch
 from mpidl.fleet.saving import Resumed
 from mpidl.fleet.state import LoopState
-from mpidl.modeling.handbuilt.metadata import ModelDescriber
-from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer
 from mpidl.sync import AsynchronousStrategy, StepScalars

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from mpidl.assembly.build import build_strategy
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.distributed import groups
 from mpidl.errors import ConfigError
 from mpidl.fleet.stopping import stops
-from mpidl.modeling.build import build_strategy
 from mpidl.nn import FlatParameters
 from mpidl.sync import AllReduce, RunInfo
 

@@ -7,16 +7,17 @@ from typing import TYPE_CHECKING, Any, overload
 
 from mpidl.backend import Ops
 from mpidl.backend.select import suggest_tf32
+from mpidl.base.log import logger
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm import context as ranks
-from mpidl.comm import launcher, watchdog
+from mpidl.comm import launcher
 from mpidl.comm.context import Context
+from mpidl.comm.hangs import watchdog
 from mpidl.config import SyncConfig
 from mpidl.config.load import describe_ignored_key
 from mpidl.distributed.paddle import is_paddle_imported, is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet.paddle_strategy import check_paddle_flags, connect_paddle, require_all_reduce
-from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.options import Place
 from mpidl.sync import STRATEGIES, Strategy

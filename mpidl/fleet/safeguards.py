@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.collectives.schedule import segments
 from mpidl.data import LaneSampler
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.sync import AnyStrategy, Zero
 
 ROUNDING = 1e-12  # by which a schedule that ends at 0 may miss it

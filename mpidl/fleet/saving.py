@@ -11,6 +11,9 @@ from typing import Any
 import msgspec
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.handbuilt.metadata import ModelDescriber, name_loss
+from mpidl.assembly.inputs import choose_task
+from mpidl.base.log import logger, route_messages
 from mpidl.checkpoint import loops
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
@@ -21,9 +24,6 @@ from mpidl.config.sections import DataConfig, LossConfig, OptimConfig
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
 from mpidl.errors import CheckpointError, MpidlError
-from mpidl.log import logger, route_messages
-from mpidl.modeling.handbuilt.metadata import ModelDescriber, name_loss
-from mpidl.modeling.inputs import choose_task
 from mpidl.nn import Loss, Model
 from mpidl.optim import OPTIMIZERS, SGD, Optimizer, RunState, Stateful
 from mpidl.options import Place

@@ -12,14 +12,15 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, cast
 
-from mpidl.comm import launcher, mpi, objects, watchdog
+from mpidl.base.log import logger
+from mpidl.base.patches.workers import shield_workers
+from mpidl.comm import launcher, mpi, objects
 from mpidl.comm.activity import Activity, meeting_of
 from mpidl.comm.context import Context, current, get_communicator
+from mpidl.comm.hangs import watchdog
 from mpidl.comm.rendezvous import Purpose
 from mpidl.comm.signals import StopRequest, stop_checks
 from mpidl.errors import ConfigError
-from mpidl.log import logger
-from mpidl.patches.workers import shield_workers
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -7,10 +7,10 @@ import pickle
 import threading
 from collections.abc import Collection, Sequence
 
+from mpidl.assembly.handbuilt.disclosure import list_unsaved_attributes
 from mpidl.comm import phases
 from mpidl.errors import ConfigError
 from mpidl.fleet.network import LoopNetwork
-from mpidl.modeling.handbuilt.disclosure import list_unsaved_attributes
 
 
 def describe_exemption(name: str) -> str:

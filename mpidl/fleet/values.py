@@ -11,6 +11,7 @@ from typing import Any, cast
 import msgspec
 import numpy as np
 
+from mpidl.assembly.handbuilt.normalization import Normalization
 from mpidl.backend import Array, Ops
 from mpidl.checkpoint import OWN, Snapshot, loops
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece, distribute_pieces
@@ -19,7 +20,6 @@ from mpidl.comm.context import Context
 from mpidl.comm.transport import is_device
 from mpidl.data.schema.field import Statistics
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.optim import RunState
 from mpidl.optim.schedules import ReusableState
 

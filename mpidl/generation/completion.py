@@ -12,8 +12,8 @@ from mpidl.comm import phases
 from mpidl.generation.engine import Finished, Reason, Request
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.text import Coder, Stream
+from mpidl.models.pretrained.processor import Messages, Processor
 from mpidl.models.weights.module import find_submodule
-from mpidl.pretrained.processor import Messages, Processor
 
 
 def find_language_model(model: Any) -> Any:
@@ -22,7 +22,7 @@ def find_language_model(model: Any) -> Any:
         return None
     from transformers import GenerationMixin
 
-    from mpidl.pretrained.model import unwrap_adapter
+    from mpidl.models.pretrained.model import unwrap_adapter
 
     def generates(module: Any) -> bool:
         return isinstance(unwrap_adapter(module), GenerationMixin)

@@ -29,9 +29,9 @@ from torch.nn import Module
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.integrations.moe import ExpertsInterface
 
+from mpidl.base.patches.pretrained import renamed_implementation
 from mpidl.generation.blocks import BLOCK
 from mpidl.generation.decoder import Indices, find_spans
-from mpidl.patches.pretrained import renamed_implementation
 
 PREFIX = "mpidl_"  # of the names of these implementations; the model's own name follows
 KEY_STEP = 32  # on CPUs, the keys of a tile are padded to a multiple of this number

@@ -15,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 from transformers import GenerationMixin, UnbatchedClassifierFreeGuidanceLogitsProcessor
 
+from mpidl.base.log import logger
 from mpidl.errors import BackendError, ConfigError, MpidlError
 from mpidl.generation.blocks import BLOCK
 from mpidl.generation.completion import GenerationEngine
@@ -24,15 +25,14 @@ from mpidl.generation.paged_model import PagedModel, StageTask, TaskResult
 from mpidl.generation.passes import LONG, DecodingPasses, Host, WantedToken
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.transformers_engine import TransformersEngine
-from mpidl.log import logger
-from mpidl.parallel.pretrained.stages import USE_SHARD, find_decoder
-from mpidl.pretrained.model import (
+from mpidl.models.pretrained.model import (
     find_logit_error,
     find_other_layers,
     has_dynamic_positions,
     unwrap_adapter,
 )
-from mpidl.pretrained.positions import find_dynamic_start, find_scaled_length, find_window
+from mpidl.models.pretrained.positions import find_dynamic_start, find_scaled_length, find_window
+from mpidl.parallel.pretrained.stages import USE_SHARD, find_decoder
 
 CPU_PROMPT_ROWS = 64  # more rows make a CPU's matmuls no faster
 PROBED_TOKENS = 6  # of each of two sequences; the last two are decoded

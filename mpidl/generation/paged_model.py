@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from mpidl.adapter.device import TorchDevice
 from mpidl.errors import ConfigError, MpidlError, is_memory_error
 from mpidl.generation.paged_attention import (
     PagedCache,
@@ -26,17 +27,16 @@ from mpidl.generation.paged_attention import (
 from mpidl.generation.passes import WantedToken
 from mpidl.generation.torch_sampling import ModelSampler
 from mpidl.generation.transformers_engine import explain_failure
-from mpidl.nn.torch.device import TorchDevice
-from mpidl.parallel.pretrained.shards import TensorShards
-from mpidl.parallel.pretrained.stages import DecoderStage
-from mpidl.parallel.pretrained.verification import BlockComparison
-from mpidl.pretrained.model import has_experts, score_tokens, unwrap_adapter
-from mpidl.pretrained.positions import (
+from mpidl.models.pretrained.model import has_experts, score_tokens, unwrap_adapter
+from mpidl.models.pretrained.positions import (
     find_scaled_length,
     find_window,
     scaling_by_length,
     separate_long_rows,
 )
+from mpidl.parallel.pretrained.shards import TensorShards
+from mpidl.parallel.pretrained.stages import DecoderStage
+from mpidl.parallel.pretrained.verification import BlockComparison
 
 TaskResult = dict[str, NDArray[Any]]
 

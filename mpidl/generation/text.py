@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mpidl.data.formats.text import BYTES as AS_BYTES
-from mpidl.data.formats.text import load_tokenizer, name_vocabulary
+from mpidl.base.files.weight_index import read_json_config
+from mpidl.base.log import logger
 from mpidl.data.schema.field import Reference
 from mpidl.errors import ConfigError
-from mpidl.files.weight_index import read_json_config
-from mpidl.log import logger
+from mpidl.importers.formats.text import BYTES as AS_BYTES
+from mpidl.importers.formats.text import load_tokenizer, name_vocabulary
+from mpidl.models.pretrained.hub import find_file
+from mpidl.models.pretrained.limits import check_characters
+from mpidl.models.pretrained.processor import Messages, Processor, missing_template
 from mpidl.models.weights.formats import parse_token_ids
-from mpidl.pretrained.hub import find_file
-from mpidl.pretrained.limits import check_characters
-from mpidl.pretrained.processor import Messages, Processor, missing_template
 
 if TYPE_CHECKING:
     from mpidl.config import ModelConfig

@@ -22,22 +22,22 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from mpidl.adapter.device import TorchDevice
+from mpidl.adapter.tracking.failures import describe_failure
+from mpidl.base.log import logger
 from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
 from mpidl.generation.fallback.layer_state import LayerStateWatch
 from mpidl.generation.fallback.padding import PaddingRules
-from mpidl.log import logger
-from mpidl.models.weights.module import find_module_source
-from mpidl.nn import Model
-from mpidl.nn.torch.device import TorchDevice
-from mpidl.nn.torch.tracking.failures import describe_failure
-from mpidl.pretrained.model import find_logit_error
-from mpidl.pretrained.positions import find_scaled_length
-from mpidl.pretrained.processor import (
+from mpidl.models.pretrained.model import find_logit_error
+from mpidl.models.pretrained.positions import find_scaled_length
+from mpidl.models.pretrained.processor import (
     NAME_TOKENIZER,
     Processor,
     find_tokenizer,
 )
+from mpidl.models.weights.module import find_module_source
+from mpidl.nn import Model
 
 BATCH = 16  # sequences that are generated at the same time, by default
 PROBED_PADDING = 3  # tokens

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Ops
+from mpidl.base.extras import load_extra
+from mpidl.base.files.outages import retrying
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
-from mpidl.extras import load_extra
-from mpidl.files.outages import retrying
 from mpidl.inference.code_choice import untrained_config
 from mpidl.inference.loaded import (
     LoadedModel,
@@ -20,10 +21,9 @@ from mpidl.inference.loaded import (
     verify_signature,
 )
 from mpidl.inference.source import ModelOptions, SourceKind, locate_model
-from mpidl.log import logger
+from mpidl.models.pretrained.folder import digest_files
+from mpidl.models.pretrained.processor import Processor
 from mpidl.nn import Model
-from mpidl.pretrained.folder import digest_files
-from mpidl.pretrained.processor import Processor
 from mpidl.storage import current_operation
 from mpidl.task.custom import SPEC
 

@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files import read_value
+from mpidl.base.log import logger
+from mpidl.base.usercode.allowed import find_edited
+from mpidl.base.usercode.code import Code, is_code
 from mpidl.checkpoint.settings import read_stored_config, stored_settings
 from mpidl.config import Config
 from mpidl.config.load import build_config
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
-from mpidl.files import read_value
-from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.task.spec import CUSTOM
-from mpidl.usercode.allowed import find_edited
-from mpidl.usercode.code import Code, is_code
 
 
 def untrained_config(code: str, arguments: Sequence[str]) -> Config:

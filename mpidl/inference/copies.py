@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 from msgspec.structs import replace
 
+from mpidl.assembly.handbuilt.layers import describe_network
+from mpidl.assembly.python_state import load_python_state, python_state_of
 from mpidl.backend import Ops, create_ops
 from mpidl.backend.contract.int8 import Int8Weights
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.usercode.stored_models import using_stored
 from mpidl.checkpoint import Meta
 from mpidl.errors import ConfigError
 from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.quantization import quantized
-from mpidl.modeling.handbuilt.layers import describe_network
-from mpidl.modeling.python_state import load_python_state, python_state_of
 from mpidl.optim import RunState
-from mpidl.usercode.stored_models import using_stored
 
 if TYPE_CHECKING:
     from mpidl.backend.cupy_ops import CupyOps

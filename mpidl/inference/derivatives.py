@@ -13,11 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import nn
+from mpidl.assembly.units import UnitConverter, host_array
 from mpidl.backend import Array
 from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.errors import ConfigError
-from mpidl.modeling.units import UnitConverter, host_array
 from mpidl.nn import Forward, Model, Unrolled
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
 from mpidl.nn.layers.tiled import Tiled

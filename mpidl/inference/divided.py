@@ -12,7 +12,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.build import build_for_data
+from mpidl.assembly.handbuilt.rebuild import rebuild_network
+from mpidl.assembly.inputs import Inputs
+from mpidl.assembly.model_parallel import DividedForward, find_local_rows
 from mpidl.backend import Array, Ops, create_ops
+from mpidl.base.usercode.code import CAUSAL_LM
+from mpidl.base.usercode.construction import constructing
 from mpidl.checkpoint.file.format import AVERAGE
 from mpidl.checkpoint.snapshot.run_arrays import load_part
 from mpidl.collectives import broadcast, recv, send
@@ -25,15 +31,9 @@ from mpidl.generation.decoder import Cache, CacheKind, rows_on
 from mpidl.generation.divided import DividedDecoder
 from mpidl.inference.loaded import LoadedRun, Replicated
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.build import build_for_data
-from mpidl.modeling.handbuilt.rebuild import rebuild_network
-from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.model_parallel import DividedForward, find_local_rows
 from mpidl.nn import Model
 from mpidl.parallel.ranks import Division
 from mpidl.task import Task
-from mpidl.usercode.code import CAUSAL_LM
-from mpidl.usercode.construction import constructing
 
 PARAMETERS = ("parameters", "state", AVERAGE)  # the checkpoint buffers that inference needs
 Fields = Mapping[str, tuple[tuple[int, ...], str]]  # shape and dtype of arrays

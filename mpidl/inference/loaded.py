@@ -15,7 +15,21 @@ import msgspec
 import numpy as np
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.build import check_same_parameters, rebuild_for_data
+from mpidl.assembly.custom.build import build_step_model, step_layer
+from mpidl.assembly.frozen import as_saved, build_for_inference
+from mpidl.assembly.handbuilt.rebuild import LayerClasses, rebuild_network
+from mpidl.assembly.inputs import Inputs
+from mpidl.assembly.lock import CopyableLock
+from mpidl.assembly.module_search import may_be_due_to_made_up_values
+from mpidl.assembly.prediction import doubt_pairing
+from mpidl.assembly.python_state import load_python_state, python_state_of
+from mpidl.assembly.units import warn_of_unresolved_labels
 from mpidl.backend import Ops
+from mpidl.base.log import logger
+from mpidl.base.usercode.code import SHIPPED, is_code
+from mpidl.base.usercode.module_call import ModuleCall
+from mpidl.base.usercode.stored_models import StoredModels, using_stored
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.retention import warn_if_best_is_lost
 from mpidl.checkpoint.settings import compare_model_files, was_trained_with_template
@@ -28,18 +42,7 @@ from mpidl.errors import ConfigError, DryRunError
 from mpidl.inference.code_choice import check_trained_layout, choose_config
 from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, ModelSource
-from mpidl.log import logger
 from mpidl.migrations.recovery.inputs import read_trained_spec, with_dimension_names
-from mpidl.modeling.build import check_same_parameters, rebuild_for_data
-from mpidl.modeling.custom.build import build_step_model, step_layer
-from mpidl.modeling.frozen import as_saved, build_for_inference
-from mpidl.modeling.handbuilt.rebuild import LayerClasses, rebuild_network
-from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.lock import CopyableLock
-from mpidl.modeling.module_search import may_be_due_to_made_up_values
-from mpidl.modeling.prediction import doubt_pairing
-from mpidl.modeling.python_state import load_python_state, python_state_of
-from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Forward, Model
 from mpidl.optim import RunState
@@ -47,16 +50,13 @@ from mpidl.step import StepContext
 from mpidl.task import InputSpec, Task, regrid
 from mpidl.task.base import resize_inputs
 from mpidl.task.spec import CUSTOM
-from mpidl.usercode.code import SHIPPED, is_code
-from mpidl.usercode.module_call import ModuleCall
-from mpidl.usercode.stored_models import StoredModels, using_stored
 
 if TYPE_CHECKING:
+    from mpidl.adapter.device import TorchDevice
     from mpidl.generation.paged_model import PagedModel
     from mpidl.inference.runner import ModuleRunner
-    from mpidl.nn.torch.device import TorchDevice
-    from mpidl.pretrained.model import PretrainedModule
-    from mpidl.pretrained.processor import Processor
+    from mpidl.models.pretrained.model import PretrainedModule
+    from mpidl.models.pretrained.processor import Processor
 
 
 class Replicated:
@@ -97,7 +97,7 @@ class Replicated:
 
     def device(self, ops: Ops) -> TorchDevice:
         """Return the device on which a module runs."""
-        from mpidl.nn.torch.device import device_of
+        from mpidl.adapter.device import device_of
 
         return device_of(ops)
 
@@ -204,7 +204,7 @@ class LoadedModel(ABC):
         """The module, if it is one of mpidl's own for a Hugging Face model."""
         if self.spec.task != CUSTOM:
             return None
-        from mpidl.pretrained.model import PretrainedModule
+        from mpidl.models.pretrained.model import PretrainedModule
 
         module = self.runner.module
         return module if isinstance(module, PretrainedModule) else None
@@ -437,7 +437,7 @@ def sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:
     """Return a context in which `from_pretrained` converts weights without keeping both copies."""
     if not is_pretrained:
         return nullcontext()
-    from mpidl.nn.torch.mapped import releasing_mapped_pages
+    from mpidl.adapter.mapped import releasing_mapped_pages
 
     return releasing_mapped_pages()
 

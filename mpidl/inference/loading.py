@@ -10,28 +10,28 @@ from typing import Any
 from msgspec.structs import asdict
 from torch.nn.parameter import is_lazy
 
+from mpidl.adapter.device import PROCESSORS, TorchDevice, follow_threads
+from mpidl.adapter.lightning.adapter import attach_trainer
+from mpidl.adapter.lightning.classes import defines, is_lightning
+from mpidl.adapter.memory import keep_memory
+from mpidl.adapter.sharded.construction import construction_pager
+from mpidl.adapter.step.layer import TRAINING, VALIDATION, StepModule
+from mpidl.adapter.tensors import find_aliases
+from mpidl.adapter.tracking.attributes import Attributes, decode_state
+from mpidl.adapter.tracking.factory import move_module
+from mpidl.assembly.build import model_of_layers
 from mpidl.backend import Ops
+from mpidl.base.files.weight_index import list_shards
 from mpidl.comm import launcher
 from mpidl.config import ModelConfig
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.files.weight_index import list_shards
 from mpidl.inference.source import ModelOptions, ModelSource
-from mpidl.modeling.build import model_of_layers
+from mpidl.models.pretrained.folder import loading
+from mpidl.models.pretrained.model import load_pretrained
+from mpidl.models.pretrained.processor import find_tokenizer
 from mpidl.models.weights.safetensors import PYTHON_STATE, SUFFIX, open_tensors, reject_problems
 from mpidl.models.weights.state_dicts import COUNTER, match_state_names, read_state_dict
 from mpidl.nn import Model
-from mpidl.nn.torch.device import PROCESSORS, TorchDevice, follow_threads
-from mpidl.nn.torch.lightning.adapter import attach_trainer
-from mpidl.nn.torch.lightning.classes import defines, is_lightning
-from mpidl.nn.torch.memory import keep_memory
-from mpidl.nn.torch.sharded.construction import construction_pager
-from mpidl.nn.torch.step.layer import TRAINING, VALIDATION, StepModule
-from mpidl.nn.torch.tensors import find_aliases
-from mpidl.nn.torch.tracking.attributes import Attributes, decode_state
-from mpidl.nn.torch.tracking.factory import move_module
-from mpidl.pretrained.folder import loading
-from mpidl.pretrained.model import load_pretrained
-from mpidl.pretrained.processor import find_tokenizer
 from mpidl.storage import decrypted_path
 
 

@@ -22,17 +22,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Ops
-from mpidl.comm import mpi, objects, watchdog
+from mpidl.base.extras import load_extra
+from mpidl.base.log import logger
+from mpidl.comm import mpi, objects
 from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context
+from mpidl.comm.hangs import watchdog
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import LOST, ConfigError, MpidlError, wrap
-from mpidl.extras import load_extra
 from mpidl.generation.decoder import CacheKind, TokenRows
 from mpidl.inference.divided import GroupPart
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions, check_divided, locate_model
-from mpidl.log import logger
 from mpidl.options import Place
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division

@@ -10,12 +10,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from mpidl.adapter.device import PROCESSORS, device_of
 from mpidl.backend import Array
 from mpidl.inference.runner import PREDICT, ModuleRunner, OutputColumn, output_error
 from mpidl.models.weights.module import find_module_source, refresh_module
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.torch.device import PROCESSORS, device_of
 from mpidl.step import StepContext
 
 if TYPE_CHECKING:

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.by_name import DecodedArrays
+from mpidl.assembly.evaluate import EVALUATION, preserving_key
+from mpidl.base.registry import Registry
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns
-from mpidl.modeling.by_name import DecodedArrays
-from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.nn import Loss, Model
 from mpidl.nn.layers.skip_path import SkipPath
-from mpidl.registry import Registry
 from mpidl.task import Scored
 from mpidl.task.classification import softmax
 

@@ -14,39 +14,39 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.build import build_loss
+from mpidl.assembly.by_name import as_samples, count_field_samples, read_arrays, warn_of_input
+from mpidl.assembly.datasets import open_collate
+from mpidl.assembly.evaluate import EVALUATION, preserving_key
+from mpidl.assembly.inputs import Inputs
 from mpidl.backend import Array, Ops
+from mpidl.base.usercode.code import is_code
+from mpidl.base.usercode.stored_models import using_stored
 from mpidl.comm.context import Context, init
 from mpidl.config import Config
 from mpidl.data.custom.dataset import Collate, collate_samples
 from mpidl.data.custom.dropping import unmarked
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.missing import are_all_finite
-from mpidl.data.sources.image_decoding import ImageOptions, ImageReader
 from mpidl.errors import ConfigError
 from mpidl.generation.completion import TextGenerator, find_language_model
 from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import Engine, MakeDecoder
 from mpidl.generation.text import Coder, model_eos_tokens
+from mpidl.importers.common.image_decoding import ImageOptions, ImageReader
 from mpidl.inference.any_model import open_loaded_model
 from mpidl.inference.custom.arrays import StepArrays
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.loaded import LoadedModel, Replicated
 from mpidl.inference.source import ModelOptions
-from mpidl.modeling.build import build_loss
-from mpidl.modeling.by_name import as_samples, count_field_samples, read_arrays, warn_of_input
-from mpidl.modeling.datasets import open_collate
-from mpidl.modeling.evaluate import EVALUATION, preserving_key
-from mpidl.modeling.inputs import Inputs
+from mpidl.models.pretrained.processor import Processor
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.skip_path import network_inputs
 from mpidl.nn.ownership import borrowing
-from mpidl.pretrained.processor import Processor
 from mpidl.step import StepContext
 from mpidl.task import InputSpec, Task
 from mpidl.task.spec import CUSTOM
-from mpidl.usercode.code import is_code
-from mpidl.usercode.stored_models import using_stored
 
 if TYPE_CHECKING:
     from mpidl.inference.module_step import ModuleStep
@@ -304,7 +304,7 @@ class Predictor:
             return False
         if (source := find_module_source(self.model)) is None:
             return False
-        from mpidl.nn.torch.lightning.classes import defines
+        from mpidl.adapter.lightning.classes import defines
 
         return defines(source.module, "predict_step")
 

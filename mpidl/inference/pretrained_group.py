@@ -31,11 +31,11 @@ from mpidl.inference.any_model import open_loaded_model
 from mpidl.inference.loaded import Replicated
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions, ModelSource
+from mpidl.models.pretrained.model import find_folder_kind
 from mpidl.parallel.pretrained.loading import loading_part
 from mpidl.parallel.pretrained.shards import TensorShards
 from mpidl.parallel.pretrained.stages import USE_SHARD, DecoderStage
 from mpidl.parallel.ranks import Division
-from mpidl.pretrained.model import find_folder_kind
 
 
 class StageLinks(NamedTuple):

@@ -16,14 +16,14 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl import step
+from mpidl.adapter.device import TorchDevice
+from mpidl.adapter.lightning.classes import defines
+from mpidl.adapter.step.layer import EVALUATION, StepModule, call_step
+from mpidl.adapter.step.terms import describe_samples, move_batch
+from mpidl.adapter.tracking import failures
+from mpidl.base.usercode.generators import Seeding
 from mpidl.data.custom.collation import to_sample_tensor
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.nn.torch.device import TorchDevice
-from mpidl.nn.torch.lightning.classes import defines
-from mpidl.nn.torch.step.layer import EVALUATION, StepModule, call_step
-from mpidl.nn.torch.step.terms import describe_samples, move_batch
-from mpidl.nn.torch.tracking import failures
-from mpidl.usercode.generators import Seeding
 
 _NUMPY: Any = np.random  # its type stubs omit `set_bit_generator`
 PREDICT = "predict_step"

@@ -15,7 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from mpidl import checkpoint as ckpt
+from mpidl.adapter.device import TorchDevice, device_of
+from mpidl.adapter.external import ExternalWeights
+from mpidl.adapter.sharded.construction import ConstructionPager
+from mpidl.adapter.sharded.requests import ShardingProtocol, sharding_modules
+from mpidl.assembly.build import connect_shards
 from mpidl.backend import Ops
+from mpidl.base.log import logger
+from mpidl.base.usercode.construction import constructing
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig
 from mpidl.errors import ConfigError
@@ -24,16 +31,9 @@ from mpidl.inference.loaded import Replicated
 from mpidl.inference.loading import load_module
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions, ModelSource
-from mpidl.log import logger
-from mpidl.modeling.build import connect_shards
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Model
-from mpidl.nn.torch.device import TorchDevice, device_of
-from mpidl.nn.torch.external import ExternalWeights
-from mpidl.nn.torch.sharded.construction import ConstructionPager
-from mpidl.nn.torch.sharded.requests import ShardingProtocol, sharding_modules
 from mpidl.task import Task
-from mpidl.usercode.construction import constructing
 
 BUCKET_MIB = 4.0  # a rank keeps two such buckets of gathered weights, or one larger tensor
 LOADING = "sharding the weights for inference"

@@ -15,7 +15,7 @@ from mpidl.options import NotNegative, Section
 from mpidl.task.spec import Tiles
 
 if TYPE_CHECKING:
-    from mpidl.pretrained.folder import ModelFolder
+    from mpidl.models.pretrained.folder import ModelFolder
 
 SourceKind = Literal["checkpoint", "code", "pretrained"]
 _KINDS = {"checkpoint": "a run", "code": "a module", "pretrained": "a Hugging Face model"}
@@ -133,7 +133,7 @@ def locate_model(name: Path | str, options: ModelOptions | None = None) -> Model
 
 
 def _names_code(path: Path) -> bool:
-    from mpidl.usercode.code import SUFFIX, is_code
+    from mpidl.base.usercode.code import SUFFIX, is_code
 
     return path.suffix == SUFFIX or (is_code(path.name) and not path.exists())
 
@@ -160,8 +160,8 @@ def _is_run(path: Path) -> bool:
 def is_pretrained(path: Path) -> bool:
     """Return whether a name is a Hugging Face folder or could be on the Hub, without a download."""
     from mpidl import checkpoint as ckpt
-    from mpidl.pretrained.folder import ADAPTER, CONFIG
-    from mpidl.pretrained.hub import MODEL, is_missing_run
+    from mpidl.models.pretrained.folder import ADAPTER, CONFIG
+    from mpidl.models.pretrained.hub import MODEL, is_missing_run
 
     if (path / CONFIG).is_file() or (path / ADAPTER).is_file():
         with suppress(CheckpointError):
@@ -173,7 +173,7 @@ def is_pretrained(path: Path) -> bool:
 
 def _locate(path: Path, options: ModelOptions) -> ModelSource:
     from mpidl import checkpoint as ckpt
-    from mpidl.pretrained.folder import CONFIG, open_folder
+    from mpidl.models.pretrained.folder import CONFIG, open_folder
 
     try:
         file = ckpt.find(path)
@@ -191,10 +191,10 @@ def _locate(path: Path, options: ModelOptions) -> ModelSource:
 
 
 def _locate_code(name: str, options: ModelOptions) -> ModelSource:
-    from mpidl.files.weight_index import list_shards
-    from mpidl.pretrained.folder import pickle_error
-    from mpidl.pretrained.hub import WEIGHTS, find_file
-    from mpidl.usercode.code import split_name
+    from mpidl.base.files.weight_index import list_shards
+    from mpidl.base.usercode.code import split_name
+    from mpidl.models.pretrained.folder import pickle_error
+    from mpidl.models.pretrained.hub import WEIGHTS, find_file
 
     code, weights = Path(split_name(name, "the model")[0]), Path(options.weights)
     files = (code,) if code.is_file() else ()

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.data.schema.axes import MAP_AXES, channel_shape
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.missing import mask_name
@@ -15,7 +16,6 @@ from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.axes import sample_axis
 from mpidl.inference.inputs.ids import Columns
 from mpidl.inference.outputs import Output, Passed
-from mpidl.log import logger
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Segmentation
 from mpidl.task.regression import Regression

@@ -12,7 +12,7 @@ thread counts and libraries depend on what the script does before it imports the
 Concepts and the modules that own them:
 
 * Running and observing a user's script; its step count: `mpidl/launch`; `steps.py`.
-* Verifying restarts; fast checksums of tensors: `verify`; `mpidl/accelerator/checksums.py`.
+* Verifying restarts; fast checksums of tensors: `verify`; `mpidl/base/accelerator/checksums.py`.
 * The identity of a script's run: `identity.py`; `files/runs.py`.
 * The files that a script writes and loads: `files`.
 """

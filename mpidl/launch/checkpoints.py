@@ -18,14 +18,15 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from mpidl.errors import UNDECODABLE, ConfigError
-from mpidl.fault import flight
-from mpidl.files import sharedfs, write_file
-from mpidl.files.decoding import decode_json
-from mpidl.files.outages import (
+from mpidl.base.files import sharedfs, write_file
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.files.outages import (
     ignoring_all_but_outages,
     try_twice,
 )
+from mpidl.base.log import logger
+from mpidl.comm.fault import flight
+from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.launch import identity
 from mpidl.launch.files import runs
 from mpidl.launch.files.contents import find_defect, holds_optimizer
@@ -33,7 +34,6 @@ from mpidl.launch.files.patterns import Files, find_files, make_absolute, normal
 from mpidl.launch.files.record import RunFiles
 from mpidl.launch.identity import RunCommand, RunRecord, SavedFile
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
-from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "checkpoints.json"

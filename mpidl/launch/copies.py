@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mpidl.accelerator.gpus import current_gpu
-from mpidl.files import sharedfs
+from mpidl.base.accelerator.gpus import current_gpu
+from mpidl.base.files import sharedfs
+from mpidl.base.log import logger
 from mpidl.launch.ending import claim_file
 from mpidl.launch.remedies import advise_connecting, is_connected
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

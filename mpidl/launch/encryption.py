@@ -10,13 +10,13 @@ from inspect import signature
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import mpidl_autoload
+from mpidl.base.environment import CHANNEL, SECURITY
+from mpidl.base.log import logger
+from mpidl.base.patches.imports import after_import
+from mpidl.base.patches.replace import INIT_RPC, MESH_INIT, NEW_GROUP
 from mpidl.comm.nodes.encryption import has_traffic, requested_scope
-from mpidl.environment import CHANNEL, SECURITY
 from mpidl.errors import SecurityError
 from mpidl.launch.settings import ScriptLaunch
-from mpidl.log import logger
-from mpidl.patches.imports import after_import
-from mpidl.patches.replace import INIT_RPC, MESH_INIT, NEW_GROUP
 from mpidl_autoload import BACKEND, ENCRYPTED_RANK
 
 if TYPE_CHECKING:

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl.environment import DECRYPTED
-from mpidl.errors import UNDECODABLE
-from mpidl.fault import flight
-from mpidl.files import publish_new, sharedfs
-from mpidl.files.decoding import decode_json
-from mpidl.files.outages import (
+from mpidl.base.environment import DECRYPTED
+from mpidl.base.files import publish_new, sharedfs
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.files.outages import (
     ignoring_outages,
 )
+from mpidl.comm.fault import flight
+from mpidl.errors import UNDECODABLE
 from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "ending.json"

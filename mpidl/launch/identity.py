@@ -14,22 +14,22 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl.comm import launcher
-from mpidl.environment import job_id, restart_count
-from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
-from mpidl.files import write_atomically
-from mpidl.files.decoding import decode_json
-from mpidl.files.masking import hide_secrets
-from mpidl.files.outages import (
+from mpidl.base.environment import job_id, restart_count
+from mpidl.base.files import write_atomically
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.files.masking import hide_secrets
+from mpidl.base.files.outages import (
     ignoring_all_but_outages,
     try_twice,
 )
+from mpidl.base.log import logger
+from mpidl.base.usercode.execution import find_module
+from mpidl.base.usercode.imports import find_imports
+from mpidl.comm import launcher
+from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
-from mpidl.usercode.execution import find_module
-from mpidl.usercode.imports import find_imports
 
 NAME = ".mpidl-run.json"
 SEVERAL = ".d"  # replaces the suffix, for a folder with the records of several runs

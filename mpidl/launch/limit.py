@@ -7,14 +7,14 @@ import sys
 import time
 from typing import Any
 
+from mpidl.base.log import logger
+from mpidl.base.patches.untraced import untraced
 from mpidl.comm.signals import is_holding_warning
 from mpidl.errors import STOPPED
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.observer import POLL, ScriptObserver
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.log import logger
-from mpidl.patches.untraced import untraced
 
 WAITING_FRACTION = 0.4  # of the time from the warning to the limit
 

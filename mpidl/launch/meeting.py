@@ -20,13 +20,13 @@ from pathlib import Path
 
 import msgspec
 
+from mpidl.base.files import remove_tree, sharedfs, write_file
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.files.sharedfs.kinds import is_local
 from mpidl.comm import launcher
 from mpidl.comm.mpi import set_limit
 from mpidl.comm.polling import sleep_with_progress
 from mpidl.errors import UNDECODABLE, PlatformError
-from mpidl.files import remove_tree, sharedfs, write_file
-from mpidl.files.decoding import decode_json
-from mpidl.files.sharedfs.kinds import is_local
 
 # The first of these groups that a launcher sets is equal on all ranks, and differs between jobs.
 JOB_NAMES = (

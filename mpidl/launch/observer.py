@@ -23,20 +23,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
 
-from mpidl.accelerator.gpus import current_gpu, device_module
-from mpidl.comm import phases
-from mpidl.errors import LOST, STOPPED, UNDECODABLE, ConfigError
-from mpidl.fault import flight
-from mpidl.fault.flight import NodeSlot
-from mpidl.fault.recorder import Recorder
-from mpidl.files import remove_tree, sharedfs, write_file
-from mpidl.files.decoding import decode_json, decode_tree
-from mpidl.files.masking import hide_secrets
-from mpidl.files.outages import (
+from mpidl.base.accelerator.gpus import current_gpu, device_module
+from mpidl.base.files import remove_tree, sharedfs, write_file
+from mpidl.base.files.decoding import decode_json, decode_tree
+from mpidl.base.files.masking import hide_secrets
+from mpidl.base.files.outages import (
     has_waited_since,
     ignoring_outages,
     try_twice,
 )
+from mpidl.base.log import logger
+from mpidl.comm import phases
+from mpidl.comm.fault import flight
+from mpidl.comm.fault.flight import NodeSlot
+from mpidl.comm.fault.recorder import Recorder
+from mpidl.errors import LOST, STOPPED, UNDECODABLE, ConfigError
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.copies import EqualCopiesWatch
@@ -44,10 +45,9 @@ from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import MARKERS, wait_for_saves
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import LoopSteps, StepCounter, count_callers, host_learning_rate, phase_of
-from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
-from mpidl.observe.metrics import MetricsLog
-from mpidl.observe.verification import add_repeated_steps, store_finding, update_verification
+from mpidl.report.metrics import MetricsLog
+from mpidl.report.verification import add_repeated_steps, store_finding, update_verification
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

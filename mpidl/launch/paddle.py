@@ -6,8 +6,8 @@ import os
 import sys
 from functools import cache, wraps
 
-from mpidl.log import logger
-from mpidl.patches.paddle import INIT_PARALLEL_ENV
+from mpidl.base.log import logger
+from mpidl.base.patches.paddle import INIT_PARALLEL_ENV
 
 
 def watch_paddle(ranks: int) -> None:

@@ -13,9 +13,15 @@ from pathlib import Path
 
 import msgspec
 
+from mpidl.base.environment import BIND, SAVED
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.files.masking import hide_secrets
+from mpidl.base.log import logger
+from mpidl.base.patches.imports import after_import
+from mpidl.base.patches.store import keep_store_local
 from mpidl.comm import binding, launcher
+from mpidl.comm.fault.flight import NodeSlot
 from mpidl.comm.nodes import software
-from mpidl.environment import BIND, SAVED
 from mpidl.errors import (
     UNDECODABLE,
     ConfigError,
@@ -24,9 +30,6 @@ from mpidl.errors import (
     find_errno,
     outage_code,
 )
-from mpidl.fault.flight import NodeSlot
-from mpidl.files.decoding import decode_json
-from mpidl.files.masking import hide_secrets
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.files.runs import lock_checkpoints
@@ -36,9 +39,6 @@ from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.launch.settings import RUNS, ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes, note_outage
 from mpidl.launch.supervisor.request import SupervisedRank
-from mpidl.log import logger
-from mpidl.patches.imports import after_import
-from mpidl.patches.store import keep_store_local
 
 
 class JobPlan(msgspec.Struct, frozen=True):

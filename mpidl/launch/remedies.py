@@ -11,10 +11,10 @@ from contextlib import suppress
 from functools import wraps
 from types import FrameType, ModuleType
 
+from mpidl.base.log import logger
+from mpidl.base.patches.imports import after_import
+from mpidl.base.patches.replace import SPAWNED_PROCESSES
 from mpidl.errors import MpidlError
-from mpidl.log import logger
-from mpidl.patches.imports import after_import
-from mpidl.patches.replace import SPAWNED_PROCESSES
 
 # Variables of srun, and their counterparts under torchrun and mpidl launch
 SLURM_VARIABLES = {
@@ -35,7 +35,7 @@ _NO_RANK = re.compile(
 
 def is_connected() -> bool:
     """Return whether this PyTorch process has used a process group, or has initialized MPI."""
-    from mpidl.patches.private import is_group_unused  # imports PyTorch
+    from mpidl.base.patches.private import is_group_unused  # imports PyTorch
 
     # On CPUs, Accelerate creates a process group even if it then trains alone.
     if _has_process_group() and not is_group_unused():

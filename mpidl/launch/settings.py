@@ -10,8 +10,8 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_tree
 from mpidl.errors import UNDECODABLE, PlatformError
-from mpidl.files.decoding import decode_tree
 
 RUNS = "mpidl-runs"  # contains the default run directories
 PLACEHOLDER = "{checkpoint}"

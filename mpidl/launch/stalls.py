@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from mpidl.fault.diagnosis import find_behind, name
-from mpidl.fault.flight import Flight
+from mpidl.comm.fault.diagnosis import find_behind, name
+from mpidl.comm.fault.flight import Flight
 
 FIRST, SHORTEST = 600.0, 30.0  # seconds until a report: before the first step, and at least
 FACTOR = 5  # a pause is unusual if it exceeds the longest earlier one by this factor

@@ -8,9 +8,9 @@ from functools import lru_cache
 from types import FrameType, ModuleType
 from typing import Any
 
-from mpidl.patches.imports import after_import
-from mpidl.patches.untraced import untraced
-from mpidl.usercode.inspection import attributes_of, is_a, loaded, plain_scalar
+from mpidl.base.patches.imports import after_import
+from mpidl.base.patches.untraced import untraced
+from mpidl.base.usercode.inspection import attributes_of, is_a, loaded, plain_scalar
 
 
 class StepCounter:

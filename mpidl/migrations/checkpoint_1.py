@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from mpidl.files.decoding import decode_tree
+from mpidl.base.files.decoding import decode_tree
 from mpidl.migrations import Tree, settings_1
 from mpidl.migrations.data_set_1 import plain_name
 from mpidl.migrations.parameters_1 import rename

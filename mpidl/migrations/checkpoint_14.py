@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from mpidl.files.decoding import decode_tree
+from mpidl.base.files.decoding import decode_tree
 from mpidl.migrations import Tree, grids_14, reading_plans, settings_14
 
 

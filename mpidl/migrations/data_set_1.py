@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from mpidl.files.decoding import decode_tree
+from mpidl.base.files.decoding import decode_tree
 from mpidl.migrations import Tree
 
 MAX_CLASSES = 1 << 20  # of version 3; a label with larger numbers has no classes

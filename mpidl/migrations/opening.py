@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import mpidl
+from mpidl.base.log import logger
 from mpidl.comm import launcher
 from mpidl.errors import MpidlError
-from mpidl.log import logger
 from mpidl.migrations import Tree, is_old, migrate
 
 

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 
 import mpidl
+from mpidl.base.files import sharedfs
+from mpidl.base.files.decoding import analyzed
 from mpidl.errors import UNDECODABLE, DataError
-from mpidl.files import sharedfs
-from mpidl.files.decoding import analyzed
 
 STAMP_VERSION = 1  # of all these formats, unless a record needs a later one
 

@@ -7,12 +7,12 @@ from typing import Any, Literal, Protocol, cast
 
 from msgspec.structs import asdict
 
+from mpidl.base.usercode.registry import OpenRegistry
 from mpidl.errors import ConfigError, nearest
 from mpidl.nn import Layer
 from mpidl.nn.model import DescribedLayers, Description
 from mpidl.nn.specs import Shape
 from mpidl.options import Place
-from mpidl.usercode.registry import OpenRegistry
 
 # How samples (a, b) are read: as gray images (h, w), or as series (t, c); "any": unchanged
 Samples = Literal["image", "series", "any"]
@@ -26,7 +26,7 @@ class ModelFunction(Protocol):
     """A function that builds layers from the input shape, the number of outputs and options.
 
     The options are its keyword-only arguments. Their annotations define the valid range, and the
-    `Args:` section of the docstring describes them. `mpidl.registry.options_of` turns them into
+    `Args:` section of the docstring describes them. `mpidl.base.registry.options_of` turns them into
     settings.
 
     Attributes:

@@ -20,23 +20,23 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from mpidl.adapter.lightning.classes import defines
+from mpidl.adapter.sharded.requests import SHARDING
+from mpidl.base.extras import load_extra
+from mpidl.base.usercode.code import Code, explain
+from mpidl.base.usercode.construction import construction_options
+from mpidl.base.usercode.opened import check_files_unchanged, project_files, record_files
+from mpidl.base.usercode.signature import CustomOptions, make_options, parameters_of
+from mpidl.base.usercode.stored_models import bind_stored
 from mpidl.errors import ConfigError, MpidlError, is_memory_error
-from mpidl.extras import load_extra
 from mpidl.models import Samples, Split
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Layer
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.specs import Shape
-from mpidl.nn.torch.lightning.classes import defines
-from mpidl.nn.torch.sharded.requests import SHARDING
-from mpidl.usercode.code import Code, explain
-from mpidl.usercode.construction import construction_options
-from mpidl.usercode.opened import check_files_unchanged, project_files, record_files
-from mpidl.usercode.signature import CustomOptions, make_options, parameters_of
-from mpidl.usercode.stored_models import bind_stored
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.tensors import Arguments
+    from mpidl.adapter.tensors import Arguments
 
 GIVEN = {"input_shape": "the shape of a sample", "outputs": "the number of classes or channels"}
 TAKEN = dict.fromkeys(("name", "size", "weights", "code"), "a setting of every model")
@@ -98,9 +98,9 @@ def _make_disposable(make: partial[Any]) -> Any:
     """
     if "torch" not in sys.modules:
         return make()
-    from mpidl.nn.torch.device import PROCESSORS
-    from mpidl.nn.torch.sharded.construction import construction_pager
-    from mpidl.nn.torch.tracking.factory import is_large_and_new
+    from mpidl.adapter.device import PROCESSORS
+    from mpidl.adapter.sharded.construction import construction_pager
+    from mpidl.adapter.tracking.factory import is_large_and_new
 
     pager, options = construction_pager(), construction_options()
     with PROCESSORS.seeded(options.seed, exact=True):
@@ -135,7 +135,7 @@ def _infer_arguments(module: object) -> FieldArguments | None:
     torch = sys.modules.get("torch")
     if torch is None or not isinstance(module, torch.nn.Module):
         return None
-    from mpidl.patches import private
+    from mpidl.base.patches import private
 
     is_wrapped = "forward" in vars(module) or type(module).__call__ is not torch.nn.Module.__call__
     if is_wrapped or private.forward_pre_hooks(module):  # these may supply the other arguments
@@ -291,7 +291,7 @@ class OwnModel:
             ConfigError: The code does not return such a module, or an option does not apply.
         """
         torch = load_extra("torch", f"the model {self.code.name!r}")
-        from mpidl.nn.torch.step.layer import StepModule
+        from mpidl.adapter.step.layer import StepModule
 
         given, settings = self._split_options(options)
         for name in self._missing(options):
@@ -351,7 +351,7 @@ class OwnModel:
                 raise
             cause = explain(error, self.code.path)
             if "torch" in sys.modules:
-                from mpidl.nn.torch.tracking.failures import describe_failure
+                from mpidl.adapter.tracking.failures import describe_failure
 
                 cause += "".join(describe_failure(error).partition("\nTraceback")[1:])
             remedy = "check its options in [model], and its code"
@@ -394,8 +394,8 @@ class OwnModel:
         only_if_faster: bool,
     ) -> list[Layer]:
         """Convert the module to equivalent mpidl layers."""
-        from mpidl.nn.torch.convert.factory import OwnCounterpart
-        from mpidl.nn.torch.convert.speed import check_speed
+        from mpidl.adapter.convert.factory import OwnCounterpart
+        from mpidl.adapter.convert.speed import check_speed
 
         if settings.get("series_channels_first"):
             what = "model.series_channels_first cannot be used with mpidl's kernels"
@@ -423,7 +423,7 @@ class OwnModel:
         if declared is None:
             return None
         load_extra("torch", f"the model {self.code.name!r}")
-        from mpidl.nn.torch.tensors import Arguments
+        from mpidl.adapter.tensors import Arguments
 
         names = declared.match(list(fields), self.code.name)
         return Arguments(dict(fields), names, getattr(fields, "dtypes", {}))
@@ -441,8 +441,8 @@ class OwnModel:
                 raise self._error(what, "model.name", remedy)
             return module
 
-        from mpidl.nn.torch.module import TorchModule
-        from mpidl.nn.torch.tensors import Arguments
+        from mpidl.adapter.module import TorchModule
+        from mpidl.adapter.tensors import Arguments
 
         options = dict(settings)
         if options.pop("series_channels_first", False):

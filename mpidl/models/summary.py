@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from mpidl.log import logger
+from mpidl.base.log import logger
 from mpidl.nn import Model
 
 

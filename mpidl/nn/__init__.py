@@ -13,12 +13,12 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
+from mpidl.base.registry import export_lazily
 from mpidl.nn.layer import Backward, Layer, Runtime
 from mpidl.nn.losses import LOSSES, Loss, LossResult
 from mpidl.nn.model import Forward, GradientsReady, Model, ModelBackward
 from mpidl.nn.parameters import FlatParameters, ParameterShard, Storage, WholeStorage
 from mpidl.nn.specs import ParameterSpec
-from mpidl.registry import export_lazily
 
 if TYPE_CHECKING:
     from mpidl.nn.layers.activation import Activation, Clip, Dropout, ReLU, Softmax

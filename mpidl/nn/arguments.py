@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import DTypeLike
 
-from mpidl.accelerator.process import is_cupy
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.compress import BFLOAT16
 from mpidl.backend.indices import check_ids
+from mpidl.base.accelerator.process import is_cupy
 from mpidl.errors import ShapeError
 from mpidl.nn.fields import FieldBatch
 from mpidl.nn.layer import Layer, is_builtin

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from mpidl.backend import Ops, create_ops
+from mpidl.base.extras import load_extra
 from mpidl.errors import ConfigError
-from mpidl.extras import load_extra
 from mpidl.nn.model import Model
 
 
@@ -67,7 +67,7 @@ def from_torch(
         (2,)
     """
     load_extra("torch", "from_torch")
-    from mpidl.nn.torch.convert.model import convert_with_weights
+    from mpidl.adapter.convert.model import convert_with_weights
 
     whole, arguments = _inputs(shape)
     rows = None if samples is None else _pack_samples(samples, shape)
@@ -79,7 +79,7 @@ def from_torch(
 
 def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int]]) -> Any:
     """Return samples as one array, in the layout that the converted model takes."""
-    from mpidl.nn.torch.tensors import tensor_to_numpy
+    from mpidl.adapter.tensors import tensor_to_numpy
 
     shapes = shape if isinstance(shape, Mapping) else {"samples": shape}
     given = samples if isinstance(samples, Mapping) else {"samples": samples}
@@ -101,7 +101,7 @@ def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int
 
 def _inputs(shape: Sequence[int] | Mapping[str, Sequence[int]]) -> tuple[tuple[int, ...], Any]:
     """Return the shape of a sample with all inputs concatenated, and how the module takes them."""
-    from mpidl.nn.torch.tensors import Arguments
+    from mpidl.adapter.tensors import Arguments
 
     if not isinstance(shape, Mapping):
         return tuple(shape), Arguments()
@@ -126,8 +126,8 @@ def to_torch(
         ConfigError: The parameters of the model do not match the module.
     """
     load_extra("torch", "to_torch")
-    from mpidl.nn.torch.convert.conversion import Conversion
-    from mpidl.nn.torch.convert.weights import ConvertedWeights
+    from mpidl.adapter.convert.conversion import Conversion
+    from mpidl.adapter.convert.weights import ConvertedWeights
 
     title = type(module).__name__
     whole, arguments = _inputs(model.input_shape if shape is None else shape)

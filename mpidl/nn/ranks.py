@@ -10,13 +10,13 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from mpidl.backend import Array
+from mpidl.base.log import logger
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.group import get_complete_group
 from mpidl.collectives.norm_order import NormOrder
 from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context, resolve_ranks
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
-from mpidl.log import logger
-from mpidl.messages import list_names
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
 from mpidl.nn.specs import ALIGNMENT, Slot
 
 RowIds = NDArray[np.int64]

@@ -1,5 +1,6 @@
 """Optimizers over the flat buffer, gradient clipping, loss scaling, and learning-rate schedules."""
 
+from mpidl.base.registry import Registry
 from mpidl.optim.algorithms import LAMB, LARS, LBFGS, SGD, Adam, AdamW
 from mpidl.optim.gradients import LossScaler, clip_by_global_norm, squared_norm
 from mpidl.optim.optimizer import (
@@ -14,7 +15,6 @@ from mpidl.optim.optimizer import (
 from mpidl.optim.schedules import LearningRate, OneCycle, Plateau, Schedule
 from mpidl.optim.sparse import Adagrad as Adagrad
 from mpidl.optim.sparse import SparseAdam as SparseAdam
-from mpidl.registry import Registry
 
 OPTIMIZERS: Registry[type[Optimizer]] = Registry(
     "optimizer",

@@ -1,7 +1,7 @@
 """Typed, validated sections of settings.
 
 A `Section` documents its fields under `Attributes:`, from which docs/reference/settings.md is
-generated. Its `check` method rejects invalid combinations. `mpidl.registry.Choice` is a section
+generated. Its `check` method rejects invalid combinations. `mpidl.base.registry.Choice` is a section
 that selects an implementation by name.
 """
 
@@ -20,9 +20,9 @@ from typing import Annotated, Any, ClassVar, Self
 import msgspec
 from msgspec import Meta
 
+from mpidl.base.files.decoding import decode_tree
+from mpidl.base.messages import MessageText, Option, SettingName
 from mpidl.errors import ConfigError, nearest
-from mpidl.files.decoding import decode_tree
-from mpidl.messages import MessageText, Option, SettingName
 
 CORRECT = "correct that value (see docs/reference/settings.md)"
 LARGEST = 1 << 53  # upper bound of integer settings; exact as a float

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 from msgspec.structs import replace
 
+from mpidl.base.registry import Registry
 from mpidl.options import LARGEST, OneOf, Place, Positive, Section
-from mpidl.registry import Registry
 
 Size = Annotated[int, Meta(ge=-1, le=LARGEST)]
 SCHEDULES: Registry[Any] = Registry(

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import cast
 
-from mpidl.modeling.preprocessing_notes import doubt_classes, is_scaled
+from mpidl.assembly.preprocessing_notes import doubt_classes, is_scaled
 from mpidl.report.comparison import BaselineComparison
 from mpidl.task import InputSpec
 from mpidl.task.metrics import POOLED

@@ -9,9 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from mpidl.errors import DataError
-from mpidl.observe.chart import Chart, Line, Mark
-from mpidl.observe.metrics import metric_series
-from mpidl.observe.plot import plot_charts
+from mpidl.report.chart import Chart, Line, Mark
 from mpidl.report.comparison import BaselineComparison
 from mpidl.report.facts import (
     Record,
@@ -22,6 +20,8 @@ from mpidl.report.facts import (
     read_run_settings,
     training_speeds,
 )
+from mpidl.report.metrics import metric_series
+from mpidl.report.plot import plot_charts
 from mpidl.task import format_metric, is_share
 
 FAR = 100.0  # values above this multiple of the median of the lines' minima are not drawn

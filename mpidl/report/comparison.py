@@ -10,9 +10,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from mpidl.files.decoding import decode_tree
-from mpidl.log import to_printable
-from mpidl.modeling.baselines.scoring import (
+from mpidl.assembly.baselines.scoring import (
     LATER_KINDS,
     LINEAR,
     PAST_CLASS,
@@ -20,8 +18,10 @@ from mpidl.modeling.baselines.scoring import (
     START,
     Baseline,
 )
-from mpidl.modeling.baselines.user_metrics import isolate_metrics
-from mpidl.modeling.history.leaks import Leak
+from mpidl.assembly.baselines.user_metrics import isolate_metrics
+from mpidl.assembly.history.leaks import Leak
+from mpidl.base.files.decoding import decode_tree
+from mpidl.base.log import to_printable
 from mpidl.task import Evaluation, Task, format_metric, is_larger_better
 from mpidl.task.classification import Classification
 from mpidl.task.metrics import LOG_PREFIX, MEDIAN_ERROR, POOLED

@@ -8,8 +8,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE
-from mpidl.files.decoding import decode_json
 from mpidl.storage import write_output
 
 FILE = "confusion.json"

@@ -15,7 +15,7 @@ from itertools import accumulate, count, pairwise
 from pathlib import Path
 from typing import Any
 
-from mpidl.files import read_value, write_value
+from mpidl.base.files import read_value, write_value
 from mpidl.report.causes import FALLEN, FEW, MANY_STEPS, LearningCurves, has_diverged, smooth_curve
 
 PRECISE = 0.01  # relative error below which a model needs no advice

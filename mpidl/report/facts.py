@@ -10,22 +10,22 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpidl.base.files.decoding import decode_json, decode_tree
 from mpidl.checkpoint.file.format import Meta
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import list_checkpoints
+from mpidl.comm.fault import flight
+from mpidl.comm.fault.flight import Flight
 from mpidl.config.changes import list_changes, settings_at
 from mpidl.config.inputs import locate_inputs
 from mpidl.config.load import WRITER
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import DataError, MpidlError
-from mpidl.fault import flight
-from mpidl.fault.flight import Flight
-from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.migrations.run_settings import open_record
 from mpidl.migrations.stamps import read_versioned
-from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.options import full_names
 from mpidl.report.comparison import BaselineComparison
+from mpidl.report.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.report.stored import COMPARISON
 from mpidl.task import TASKS, is_larger_better
 
@@ -219,7 +219,7 @@ def describe_history(run: TrainingRun | RunFacts) -> list[str]:
 
 def label_validation_sets(folders: Sequence[Path]) -> list[str]:
     """Return "1", "2", ... for the validation set of each run; "" if unknown or all are equal."""
-    from mpidl.modeling.history.splits import find_validation_digest
+    from mpidl.assembly.history.splits import find_validation_digest
 
     metas = map(_read_meta, folders)
     digests = [find_validation_digest(meta) if meta else "" for meta in metas]

@@ -19,14 +19,14 @@ from typing import Any
 import numpy as np
 
 import mpidl
+from mpidl.base.usercode.allowed import distrust
+from mpidl.base.usercode.code import is_code
 from mpidl.config import build_config
 from mpidl.config.load import WRITER
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.errors import MpidlError
-from mpidl.observe.progress import write_rate
-from mpidl.observe.verification import read_verification
 from mpidl.options import full_names
 from mpidl.report import BASE
 from mpidl.report.advice import Advice, advise
@@ -46,12 +46,12 @@ from mpidl.report.facts import (
     settings_of_result,
     total_seconds,
 )
+from mpidl.report.progress import write_rate
 from mpidl.report.result import describe_result, draw_pictures
 from mpidl.report.svg import draw_bars, draw_chart
+from mpidl.report.verification import read_verification
 from mpidl.storage import write_output
 from mpidl.task import format_metric
-from mpidl.usercode.allowed import distrust
-from mpidl.usercode.code import is_code
 
 # Settings whose value determines which other settings exist
 CHOICES = ("optim.name", "sync.strategy", "loss.name", "task.name")
@@ -154,9 +154,9 @@ def _efficiency(facts: RunFacts) -> str:
     if ranks < 2 or not step or not computing or not facts.parameters:
         return ""
     nodes = [rank.node for rank in facts.ranks]
-    from mpidl.performance.calibration import efficiency_range
-    from mpidl.performance.machine import Machine
-    from mpidl.performance.step import Work, plan_step
+    from mpidl.report.performance.calibration import efficiency_range
+    from mpidl.report.performance.machine import Machine
+    from mpidl.report.performance.step import Work, plan_step
 
     machine = Machine(ranks_per_node=max(map(nodes.count, nodes)))
     planned = plan_step(machine, ranks, Work(4 * facts.parameters, computing))

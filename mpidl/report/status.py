@@ -15,15 +15,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.extras import load_extra
+from mpidl.comm.fault import flight
+from mpidl.comm.fault.flight import Flight
 from mpidl.config.inputs import WRITER
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import MpidlError
-from mpidl.extras import load_extra
-from mpidl.fault import flight
-from mpidl.fault.flight import Flight
-from mpidl.observe.metrics import name_split, parse_record
-from mpidl.observe.progress import write_rate
-from mpidl.observe.verification import read_verification
 from mpidl.report.facts import (
     OTHERS,
     PARTS,
@@ -37,6 +34,9 @@ from mpidl.report.facts import (
     read_run_settings,
     worst_end,
 )
+from mpidl.report.metrics import name_split, parse_record
+from mpidl.report.progress import write_rate
+from mpidl.report.verification import read_verification
 from mpidl.task import format_metric
 
 BLOCKS = "▁▂▃▄▅▆▇█"

@@ -15,13 +15,13 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from mpidl.assembly.baselines.evidence import StoredErrors
+from mpidl.assembly.baselines.fitting import FittedBaselines
+from mpidl.assembly.history.ranges import ColumnRanges
+from mpidl.base.files.outages import retry_io, try_twice
 from mpidl.comm.codec import pack, unpack
 from mpidl.errors import DataError, MpidlError
-from mpidl.files.outages import retry_io, try_twice
-from mpidl.modeling.baselines.evidence import StoredErrors
-from mpidl.modeling.baselines.fitting import FittedBaselines
-from mpidl.modeling.history.ranges import ColumnRanges
-from mpidl.observe.chart import Pictures
+from mpidl.report.chart import Pictures
 from mpidl.report.comparison import BaselineComparison
 from mpidl.storage import is_sealed, read_bytes, write_output
 

@@ -13,8 +13,8 @@ from html import escape
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.log import replace_controls
-from mpidl.observe.chart import Chart, Line, Mark
+from mpidl.base.log import replace_controls
+from mpidl.report.chart import Chart, Line, Mark
 
 STYLES = "abcdefgh"  # the CSS class of each color
 DASHES = ("", "7 3", "2 3", "9 3 2 3")

@@ -18,15 +18,15 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from mpidl.adapter.memory import keep_memory
+from mpidl.base.extras import load_extra
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.comm.signals import SIGNALS
 from mpidl.errors import STOPPED, ConfigError, MpidlError, PlatformError, wrap
-from mpidl.extras import load_extra
 from mpidl.inference.model_group import ModelGroup, read_sizes
 from mpidl.inference.source import ModelOptions
 from mpidl.launch.supervisor.notes import note_chunk, note_failure
-from mpidl.log import logger
-from mpidl.nn.torch.memory import keep_memory
 from mpidl.serving.access.rules import AccessControl, OpenAccess
 from mpidl.serving.access.tls import refuse_old_tls
 from mpidl.serving.access.token import header_file, read_supplied_token, require_token

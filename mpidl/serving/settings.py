@@ -11,12 +11,12 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from mpidl.base.files import read_toml
+from mpidl.base.files.paths import expand_path, map_settings
 from mpidl.errors import ConfigError
-from mpidl.files import read_toml
-from mpidl.files.paths import expand_path, map_settings
 from mpidl.inference.source import ModelOptions
+from mpidl.models.pretrained.hub import MODEL
 from mpidl.options import Place, Section
-from mpidl.pretrained.hub import MODEL
 from mpidl.serving.protocol.tensors import DTYPES, MAX_AXES, TensorSpec
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]

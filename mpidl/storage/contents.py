@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from mpidl.base.files import write_atomically
+from mpidl.base.files.memory import create_memory_file
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
-from mpidl.files import write_atomically
-from mpidl.files.memory import create_memory_file
 from mpidl.storage.operation import Operation, current_operation
 from mpidl.storage.reading import BLOCK_BYTES, open_encrypted
 from mpidl.storage.sealed import EncryptedInput, Recipient, is_sealed

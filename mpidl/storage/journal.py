@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from mpidl.base.environment import JOB_CERTIFICATE
+from mpidl.base.extras import load_extra
+from mpidl.base.files import reading
 from mpidl.comm.context import Context
-from mpidl.environment import JOB_CERTIFICATE
 from mpidl.errors import SecurityError
-from mpidl.extras import load_extra
-from mpidl.files import reading
 from mpidl.storage.reading import content_sha256
 from mpidl.storage.sealed import mark_inputs, redact_error
 from mpidl.storage.settings import SecurityConfig, site_security

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from mpidl.base.extras import load_extra
+from mpidl.base.log import logger
 from mpidl.comm import launcher
 from mpidl.errors import SecurityError
-from mpidl.extras import load_extra
-from mpidl.log import logger
 from mpidl.storage.journal import AuditedCommand, Journal
 from mpidl.storage.sealed import (
     EncryptedInput,

@@ -9,8 +9,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mpidl.files import reading
-from mpidl.files.memory import create_memory_file
+from mpidl.base.files import reading
+from mpidl.base.files.memory import create_memory_file
 from mpidl.storage.sealed import MAGIC, is_sealed, refuse_plain
 
 if TYPE_CHECKING:

@@ -13,7 +13,11 @@ from itertools import count
 from pathlib import Path
 from threading import Lock
 
-from mpidl.environment import DECRYPTED
+from mpidl.base.environment import DECRYPTED
+from mpidl.base.files import read_error
+from mpidl.base.files.outages import (
+    retrying,
+)
 from mpidl.errors import (
     CheckpointError,
     CollectiveError,
@@ -23,10 +27,6 @@ from mpidl.errors import (
     UnreadableError,
     is_access_failure,
     outage_code,
-)
-from mpidl.files import read_error
-from mpidl.files.outages import (
-    retrying,
 )
 
 MAGIC = b"\x93MPIDLS1"  # first bytes of an encrypted file, see `mpidl.security.sealing.format`

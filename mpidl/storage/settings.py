@@ -9,6 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
 import msgspec
 from msgspec.structs import replace
 
+from mpidl.base.environment import JOB_CERTIFICATE, SECURITY
+from mpidl.base.extras import load_extra
+from mpidl.base.files import read_toml
+from mpidl.base.files.paths import expand_settings
+from mpidl.base.log import logger
+from mpidl.base.registry import Choice, Registry
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.encryption import (
     has_traffic,
@@ -17,14 +23,8 @@ from mpidl.comm.nodes.encryption import (
     set_awaiting_certificate,
 )
 from mpidl.comm.protected import CHANNELS
-from mpidl.environment import JOB_CERTIFICATE, SECURITY
 from mpidl.errors import ConfigError, MpidlError, SecurityError
-from mpidl.extras import load_extra
-from mpidl.files import read_toml
-from mpidl.files.paths import expand_settings
-from mpidl.log import logger
 from mpidl.options import SET, OneOf, Place, Positive, Section
-from mpidl.registry import Choice, Registry
 from mpidl.storage.sealed import require
 
 if TYPE_CHECKING:

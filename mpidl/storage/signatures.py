@@ -6,8 +6,8 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from mpidl.base.files import write_file
 from mpidl.errors import SecurityError
-from mpidl.files import write_file
 from mpidl.storage.operation import current_operation
 from mpidl.storage.sealed import SIGNATURE
 

@@ -9,7 +9,7 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
-from mpidl.registry import Registry, export_lazily
+from mpidl.base.registry import Registry, export_lazily
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, mean_and_largest
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy
 from mpidl.sync.synchronous.strategy import SynchronousStrategy

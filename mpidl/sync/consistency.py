@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.accelerator.array import TensorArray, tensor_module
 from mpidl.backend import Array
+from mpidl.base.accelerator.array import TensorArray, tensor_module
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import objects
 from mpidl.comm.transport import array_module, is_device, mark

@@ -2,7 +2,7 @@
 
 Concepts and the modules that own them:
 
-* Fitted transforms: `transforms.py`; `mpidl/modeling/transforms`.
+* Fitted transforms: `transforms.py`; `mpidl/assembly/transforms`.
 """
 
 from mpidl.task.base import Scored, Task, TaskData, regrid

@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend import accumulator
+from mpidl.base.log import route_messages
 from mpidl.comm.transport import is_device
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source
 from mpidl.errors import ConfigError, DataError, Reason, with_reason
-from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.nn.layers.tiled import Tiled

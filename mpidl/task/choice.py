@@ -7,17 +7,17 @@ from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 
+from mpidl.base.registry import Choice, Registry
+from mpidl.base.usercode.code import is_code
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.errors import ConfigError
 from mpidl.nn import LOSSES
 from mpidl.options import OneOf, Section
-from mpidl.registry import Choice, Registry
 from mpidl.task.base import Task
 from mpidl.task.distill import DistillConfig
 from mpidl.task.limits import Limit
 from mpidl.task.spec import CUSTOM_LOSS, InputSpec
-from mpidl.usercode.code import is_code
 
 AUTO = "auto"
 

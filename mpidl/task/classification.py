@@ -13,10 +13,10 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import DTypeLike, NDArray
 
+from mpidl.base.messages import MessageText, Option, Phrase
 from mpidl.data.schema.field import Arrays, Field, is_one_hot
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import MessageText, Option, Phrase
 from mpidl.nn import CrossEntropy, Loss
 from mpidl.nn.losses.base import RegressionLoss, squeeze
 from mpidl.options import Fraction, NotNegative, Section

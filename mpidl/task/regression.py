@@ -13,13 +13,13 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.base.messages import MessageText, Option, Phrase
 from mpidl.comm.transport import array_module
 from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.decades import NEGLIGIBLE
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import MessageText, Option, Phrase
 from mpidl.nn import Loss
 from mpidl.nn.losses.base import RegressionLoss, squeeze
 from mpidl.nn.specs import to_torch_order

@@ -19,7 +19,7 @@ Concepts and the modules that own them:
   `resume/position.py` sets it.
 """
 
-from mpidl.extras import load_extra
+from mpidl.base.extras import load_extra
 
 load_extra("torch", "mpidl.torch")
 

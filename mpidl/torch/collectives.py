@@ -13,10 +13,10 @@ from typing import Any
 import torch
 
 from mpidl import distributed as dist
+from mpidl.base.patches import private
 from mpidl.distributed import Handle, ProcessGroup
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
-from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.compression import Compression
 from mpidl.torch.horovod.calls import (

@@ -19,11 +19,11 @@ from typing import Any
 
 import torch
 
+from mpidl.base.files import remove_tree, write_file
+from mpidl.base.log import logger
 from mpidl.comm import context as job
 from mpidl.errors import STOPPED, MpidlError
-from mpidl.files import remove_tree, write_file
 from mpidl.fleet.stopping import should_stop, stops
-from mpidl.log import logger
 from mpidl.torch import ranks
 from mpidl.torch.resume.contents import LoopContents, OtherNamesError
 from mpidl.torch.resume.files import Entries

@@ -12,10 +12,10 @@ from typing import Any, NoReturn, cast
 import torch
 
 from mpidl.backend.pickling import NotCopyableError
+from mpidl.base.patches import private
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
-from mpidl.patches import private
 from mpidl.torch.collectives import Adasum, Average, Sum, grouped_allreduce_
 from mpidl.torch.compression import Compression, settings_of
 from mpidl.torch.gradients.step import StepExchange

@@ -11,11 +11,11 @@ from typing import Any, get_args
 import torch
 
 from mpidl import distributed as dist
+from mpidl.base.patches import private
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
-from mpidl.patches import private
 from mpidl.torch.batches.loader import share_batches
 from mpidl.torch.batches.noise import separate_generators
 from mpidl.torch.compression import settings_of

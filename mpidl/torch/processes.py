@@ -21,14 +21,15 @@ import torch
 import torch.distributed as c10d
 
 from mpidl import distributed as dist
+from mpidl.base.environment import WATCHDOG
+from mpidl.base.patches.lookup import find_name
+from mpidl.base.patches.replace import INIT_PROCESS_GROUP, SHRINK_GROUP, SPLIT_GROUP
+from mpidl.base.patches.store import LOOPBACK
 from mpidl.comm import context as job
-from mpidl.comm import mpi, watchdog
+from mpidl.comm import mpi
+from mpidl.comm.hangs import watchdog
 from mpidl.distributed.groups import communicator_of_members, world
-from mpidl.environment import WATCHDOG
 from mpidl.errors import ConfigError
-from mpidl.patches.lookup import find_name
-from mpidl.patches.replace import INIT_PROCESS_GROUP, SHRINK_GROUP, SPLIT_GROUP
-from mpidl.patches.store import LOOPBACK
 from mpidl.torch import ranks
 from mpidl.torch.backend.group import MessageGroup
 from mpidl.torch.backend.mailbox import Mailbox

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 
 from mpidl import distributed as dist
-from mpidl.accelerator.gpus import set_default_gpu
+from mpidl.adapter.memory import keep_memory
+from mpidl.base.accelerator.gpus import set_default_gpu
 from mpidl.comm import context as job
 from mpidl.comm import launcher, objects
 from mpidl.comm.activity import numbers_in_world
@@ -19,7 +20,6 @@ from mpidl.comm.context import Context
 from mpidl.distributed import ProcessGroup
 from mpidl.distributed.groups import resolve_group, world
 from mpidl.distributed.negotiation import negotiator_of
-from mpidl.nn.torch.memory import keep_memory
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.horovod.errors import InvalidSetupError, with_horovod_errors
 

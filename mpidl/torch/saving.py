@@ -16,35 +16,35 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.adapter.tensors import tensor_to_numpy, to_channels_last
+from mpidl.adapter.verify.attributes import sandbox
+from mpidl.adapter.verify.compare import Batch, real_probes
+from mpidl.assembly.build import build_for_data
+from mpidl.assembly.conventions import note_probabilities
+from mpidl.assembly.inputs import choose_task
+from mpidl.assembly.model_source import name_model
+from mpidl.assembly.module_search import InterfaceSearch
+from mpidl.assembly.python_state import describe_module_call, python_state_of
 from mpidl.backend import Array
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import logger
+from mpidl.base.patches import private
+from mpidl.base.usercode.allowed import agreed, find_code
+from mpidl.base.usercode.code import is_code, read_code
+from mpidl.base.usercode.copies import write_copies
 from mpidl.comm import context as job
 from mpidl.config import Config, build_config
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
 from mpidl.errors import ConfigError, DataError, MpidlError
-from mpidl.log import logger
-from mpidl.modeling.build import build_for_data
-from mpidl.modeling.conventions import note_probabilities
-from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.model_source import name_model
-from mpidl.modeling.module_search import InterfaceSearch
-from mpidl.modeling.python_state import describe_module_call, python_state_of
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.module_interface import HostBatch, TrialSamples
-from mpidl.nn.torch.tensors import tensor_to_numpy, to_channels_last
-from mpidl.nn.verify.attributes import sandbox
-from mpidl.nn.verify.compare import Batch, real_probes
 from mpidl.optim import RunState
-from mpidl.patches import private
 from mpidl.storage import current_operation
 from mpidl.task import Task
-from mpidl.usercode.allowed import agreed, find_code
-from mpidl.usercode.code import is_code, read_code
-from mpidl.usercode.copies import write_copies
 
 WHERE = "mpidl.torch.save_model"
 INPUTS, TARGETS = "x", "y"  # default field names

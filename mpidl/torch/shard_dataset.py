@@ -12,6 +12,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from mpidl.base.files.outages import (
+    declare_job,
+)
 from mpidl.data.admission import open_signed
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
@@ -23,9 +26,6 @@ from mpidl.data.sources.axes import SAID
 from mpidl.data.sources.grids.space import is_unstructured, name_space
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, nearest
-from mpidl.files.outages import (
-    declare_job,
-)
 
 MAX_CHANNELS = 16  # a longer last axis without a known name is taken for a spatial axis
 _ROLE_ORDER = ("feature", "label", "other")

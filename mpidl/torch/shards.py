@@ -12,6 +12,10 @@ from typing import Any, Literal
 from torch import distributed as c10d
 from torch.utils.data import IterableDataset, get_worker_info
 
+from mpidl.base.files.outages import (
+    declare_job,
+)
+from mpidl.base.log import logger
 from mpidl.comm import context as job
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
@@ -25,11 +29,7 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
-from mpidl.files.outages import (
-    declare_job,
-)
 from mpidl.fleet.stopping import stops
-from mpidl.log import logger
 from mpidl.torch.shard_dataset import find_channel_axes, read_indices, to_tensors
 
 WHERE = "mpidl.torch.Shards"

@@ -14,8 +14,17 @@ from torch.optim import Optimizer
 
 from mpidl import checkpoint as ckpt
 from mpidl import distributed as dist
-from mpidl.accelerator.checksums import HostChecksums
-from mpidl.accelerator.gpus import current_gpu
+from mpidl.adapter.snapshot import codec
+from mpidl.base.accelerator.checksums import HostChecksums
+from mpidl.base.accelerator.gpus import current_gpu
+from mpidl.base.environment import ACCEPT_RESTART
+from mpidl.base.files.outages import (
+    declare_job,
+)
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import Generators
 from mpidl.checkpoint import loops
 from mpidl.checkpoint.file.format import NAN_FILE
 from mpidl.checkpoint.lock.job import LoopLock
@@ -23,18 +32,11 @@ from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm import context as job
 from mpidl.comm import objects
 from mpidl.comm.context import Context
-from mpidl.environment import ACCEPT_RESTART
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
-from mpidl.files.outages import (
-    declare_job,
-)
 from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
 from mpidl.launch.observer import observed_step
 from mpidl.launch.verify.history import FingerprintHistory
-from mpidl.log import logger
-from mpidl.messages import list_names
-from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, frames, script, sources
 from mpidl.torch.resume.contents import LoopContents, explain_unsavable
@@ -46,8 +48,6 @@ from mpidl.torch.resume.position import EpochPosition, Epochs, LoopIterator, Siz
 from mpidl.torch.resume.variables import LoopVariables
 from mpidl.torch.resume.verification import LoopVerification, NanWatch, saving_with_fingerprint
 from mpidl.torch.resume.writer import CommitWriter, fits_safely, join_commits
-from mpidl.usercode import generators
-from mpidl.usercode.generators import Generators
 
 T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"

@@ -15,14 +15,14 @@ from numpy.typing import NDArray
 
 from mpidl import collectives
 from mpidl import distributed as dist
+from mpidl.adapter.snapshot import codec
+from mpidl.adapter.tensors import assign, flat_bytes
+from mpidl.base.patches import private
 from mpidl.comm.transport import array_module
 from mpidl.distributed.arrays import TensorBuffer, split_into
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.errors import CheckpointError, CollectiveError, DataError
-from mpidl.nn.torch.snapshot import codec
-from mpidl.nn.torch.tensors import assign, flat_bytes
-from mpidl.patches import private
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.calls import agree_on_root
 from mpidl.torch.horovod.errors import with_horovod_errors

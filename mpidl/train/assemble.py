@@ -19,7 +19,42 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from mpidl.assembly.build import (
+    build_for_data,
+    build_strategy,
+    check_built_model,
+    check_same_activations,
+    check_same_model,
+    create_model_ops,
+    note_small_batch_norm,
+    shard_modules,
+)
+from mpidl.assembly.custom_loss import (
+    parameter_layers,
+)
+from mpidl.assembly.inputs import Inputs, choose_task, read_learned_grids
+from mpidl.assembly.matching import (
+    Levels,
+    build_task_and_model,
+    fit_run_transforms,
+    measure_run_levels,
+    settle_run_transforms,
+    with_run_limits,
+)
+from mpidl.assembly.module_search import (
+    InterfaceSearch,
+    find_trial_samples,
+    log_interface,
+    note_unpassed_fields,
+)
+from mpidl.assembly.normalization import keep_pretrained_normalization
+from mpidl.assembly.size_notes import note_size_limits
+from mpidl.assembly.units import warn_of_amplified_rounding, warn_of_unresolved_labels
 from mpidl.backend import Ops
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
+from mpidl.base.usercode.code import is_code
+from mpidl.base.usercode.construction import constructing, construction_options
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, SyncConfig
 from mpidl.config.features import RunFeatures, describe_encryption
@@ -34,39 +69,6 @@ from mpidl.data.loading.training import (
 from mpidl.data.schema.field import is_cut
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.storage.mixture import Mixture
-from mpidl.log import logger
-from mpidl.messages import list_names
-from mpidl.modeling.build import (
-    build_for_data,
-    build_strategy,
-    check_built_model,
-    check_same_activations,
-    check_same_model,
-    create_model_ops,
-    note_small_batch_norm,
-    shard_modules,
-)
-from mpidl.modeling.custom_loss import (
-    parameter_layers,
-)
-from mpidl.modeling.inputs import Inputs, choose_task, read_learned_grids
-from mpidl.modeling.matching import (
-    Levels,
-    build_task_and_model,
-    fit_run_transforms,
-    measure_run_levels,
-    settle_run_transforms,
-    with_run_limits,
-)
-from mpidl.modeling.module_search import (
-    InterfaceSearch,
-    find_trial_samples,
-    log_interface,
-    note_unpassed_fields,
-)
-from mpidl.modeling.normalization import keep_pretrained_normalization
-from mpidl.modeling.size_notes import note_size_limits
-from mpidl.modeling.units import warn_of_amplified_rounding, warn_of_unresolved_labels
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.sync import AnyStrategy, RunInfo
@@ -92,15 +94,13 @@ from mpidl.train.optimization.tables import select_sparse_tables
 from mpidl.train.state.kept_choices import NEW_RUN, SavedChoices, kernels_of_run
 from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.torch_flags import prepare_cublas
-from mpidl.usercode.code import is_code
-from mpidl.usercode.construction import constructing, construction_options
 
 if TYPE_CHECKING:
     from mpidl.parallel.ranks import Division
-    from mpidl.privacy.steps import PrivateSteps
     from mpidl.train.feed.teacher import Teacher
     from mpidl.train.optimization.ema import WeightAverage
     from mpidl.train.optimization.module_optimizers import ModuleOptimizers
+    from mpidl.train.privacy.steps import PrivateSteps
 
 
 @dataclass(frozen=True)
@@ -374,7 +374,7 @@ def open_data(
     has_step, custom, settings = False, None, config.data
     if is_code(config.model.name) or config.task.name == CUSTOM:
         with context.fail_together("setting up the model"), shard_modules(config, context):
-            from mpidl.modeling.custom.build import is_custom
+            from mpidl.assembly.custom.build import is_custom
 
             has_step = is_custom(config)
     if config.data.custom_splits or config.data.source:
@@ -401,9 +401,9 @@ def _build_custom_model(
     reader, context = data.train, data.context
     sharding = shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
-        from mpidl.modeling.custom.batches import select_fields
-        from mpidl.modeling.custom.build import build_step_model
-        from mpidl.modeling.custom.settings import check_settings
+        from mpidl.assembly.custom.batches import select_fields
+        from mpidl.assembly.custom.build import build_step_model
+        from mpidl.assembly.custom.settings import check_settings
         from mpidl.task.custom import describe_inputs
 
         check_settings(config)
@@ -469,7 +469,7 @@ def _build_inputs(
     is_custom_data = config.data.custom_splits or config.data.source
     if division is None or config.augment.entries or is_custom_data:
         return Inputs(task, model)
-    from mpidl.modeling.model_parallel import RankSamples, find_local_rows
+    from mpidl.assembly.model_parallel import RankSamples, find_local_rows
 
     rows = find_local_rows(task, RankSamples(model, division))
     if rows is not None:  # with sequence parallelism, each rank reads only its rows
@@ -504,7 +504,7 @@ def _match_task_and_model(
         search = InterfaceSearch(config)
         precision = config.train.precision
         if is_code(config.model.name):
-            from mpidl.modeling.samples import offer_samples
+            from mpidl.assembly.samples import offer_samples
 
             note_unpassed_fields(task, config, reader.manifest)
             search.samples = offer_samples(reader, task, config)
@@ -521,11 +521,11 @@ def _match_task_and_model(
         prepare_model(model, config.model, task, find_trial_samples(model))
     reader.select(task.spec.field_names)
     if is_code(config.model.name) or config.data.collate or config.data.ragged != "pad":
-        from mpidl.modeling.custom.settings import check_standard
+        from mpidl.assembly.custom.settings import check_standard
 
         check_standard(config, model)
     if "torch" in sys.modules:  # otherwise no layer can come from a module
-        from mpidl.modeling.samples import verify_conversion
+        from mpidl.assembly.samples import verify_conversion
 
         verify_conversion(reader, task, model)
     say_remarks(model)
@@ -567,7 +567,7 @@ def _prepare_privacy(
     config: Config, reader: Reader | Mixture, teacher: Teacher | None, context: Context
 ) -> PrivateSteps | None:
     """Set up differential privacy, and log what its guarantee does not cover. Collective."""
-    from mpidl.privacy.steps import prepare
+    from mpidl.train.privacy.steps import prepare
 
     if teacher is not None:
         context.on_root(lambda: teacher.check_private(readers_of(reader)), "checking the teacher")

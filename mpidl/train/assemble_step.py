@@ -6,27 +6,27 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from mpidl.comm.context import Context
-from mpidl.config import Config
-from mpidl.data import Reader
-from mpidl.data.storage.mixture import Mixture
-from mpidl.log import logger
-from mpidl.modeling.build import (
+from mpidl.assembly.build import (
     adapt_loss,
     build_chosen_loss,
     follow_series_order,
     try_loss,
 )
-from mpidl.modeling.custom_loss import (
+from mpidl.assembly.custom_loss import (
     choose_trial_rows,
     has_own_loss,
     loss_of_model,
     read_trial_samples,
     record_loss_trial,
 )
-from mpidl.modeling.evaluate import preserving_key
-from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.module_search import PACKING_TASKS, skip_ignored_outputs
+from mpidl.assembly.evaluate import preserving_key
+from mpidl.assembly.inputs import Inputs
+from mpidl.assembly.module_search import PACKING_TASKS, skip_ignored_outputs
+from mpidl.base.log import logger
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.data import Reader
+from mpidl.data.storage.mixture import Mixture
 from mpidl.nn import Forward, Loss
 from mpidl.nn.layers.tiled import Tiled
 from mpidl.optim import Optimizer
@@ -44,7 +44,7 @@ from mpidl.train.optimization.build import (
 from mpidl.train.step.engine import StepOptions, StepParts, TrainingStep
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.loss import TorchLoss
+    from mpidl.adapter.loss import TorchLoss
     from mpidl.parallel.ranks import Division
     from mpidl.train.feed.teacher import Teacher
     from mpidl.train.optimization.module_optimizers import ModuleOptimizers
@@ -98,7 +98,7 @@ def build_standard_step(
     data_ranks = division.data_ranks if division else context
     offer = None
     if task.spec.needs_samples:
-        from mpidl.modeling.samples import offer_samples
+        from mpidl.assembly.samples import offer_samples
 
         offer = partial(offer_samples, config=config)
     evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division, offer)
@@ -131,8 +131,8 @@ def build_standard_step(
 
 def build_custom_step(config: Config, pieces: StepPieces) -> AssembledStep:
     """Build the step and the evaluator of a module with `training_step`. Collective."""
-    from mpidl.modeling.custom.batches import BatchSource
-    from mpidl.modeling.custom.build import step_layer
+    from mpidl.assembly.custom.batches import BatchSource
+    from mpidl.assembly.custom.build import step_layer
     from mpidl.train.step.custom.device import QueuedCustomExecutor
     from mpidl.train.step.custom.engine import CustomPasses
     from mpidl.train.step.custom.evaluation import describe_run, open_step_evaluator

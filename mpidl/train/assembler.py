@@ -17,6 +17,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from mpidl.assembly.build import note_synchronized_batch_norm
+from mpidl.assembly.matching import list_label_orders
+from mpidl.base.log import logger
+from mpidl.base.usercode.construction import constructing
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.plan import rounds_micro_batches
@@ -24,9 +28,6 @@ from mpidl.config.recommended import apply_recommended, assign_settings, fill_un
 from mpidl.config.transforms import settle_transforms
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.errors import ConfigError, FrozenWeightsError, MpidlError
-from mpidl.log import logger
-from mpidl.modeling.build import note_synchronized_batch_norm
-from mpidl.modeling.matching import list_label_orders
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.task import InputSpec
@@ -51,7 +52,6 @@ from mpidl.train.state.kept_choices import (
     read_resumed_transforms,
 )
 from mpidl.train.trial_batches import fits_memory
-from mpidl.usercode.construction import constructing
 
 
 class Assembler:

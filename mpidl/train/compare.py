@@ -9,12 +9,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.config import Config, load_on_root
 from mpidl.errors import ConfigError
-from mpidl.log import logger
-from mpidl.observe.metrics import read_metrics
-from mpidl.observe.table import markdown_table
+from mpidl.report.metrics import read_metrics
+from mpidl.report.table import markdown_table
 from mpidl.sync import STRATEGIES, StepScalars, mean_and_largest
 from mpidl.task import Evaluation, format_metric
 from mpidl.task.metrics import format_loss

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
+from mpidl.assembly.conventions import apply_conventions, choose_conventions
+from mpidl.assembly.custom_loss import choose_trial_rows, has_own_loss, read_trial_samples
+from mpidl.assembly.inputs import read_learned_spec
 from mpidl.config import Config
-from mpidl.modeling.conventions import apply_conventions, choose_conventions
-from mpidl.modeling.custom_loss import choose_trial_rows, has_own_loss, read_trial_samples
-from mpidl.modeling.inputs import read_learned_spec
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
 from mpidl.task import Task
@@ -22,7 +22,7 @@ from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.micro_batches import is_stored_instance
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.module import TorchModule
+    from mpidl.adapter.module import TorchModule
 
 
 def settle_conventions(
@@ -90,14 +90,14 @@ def _read_eval_parts(config: Config) -> tuple[str, ...]:
 def _find_sampling_generators(
     config: Config, task: Task, module: TorchModule, data: DataSets
 ) -> tuple[str, ...]:
-    from mpidl.nn.torch.tracking.own_generators import find_sampling_generators, list_generators
+    from mpidl.adapter.tracking.own_generators import find_sampling_generators, list_generators
 
     if not list_generators(module.module):
         return ()
     if task.spec.task != CUSTOM:
         return find_sampling_generators(module._blueprint.disposable_passes(module._trial))
-    from mpidl.modeling.custom.batches import BatchSource
-    from mpidl.nn.torch.step.layer import StepModule
+    from mpidl.adapter.step.layer import StepModule
+    from mpidl.assembly.custom.batches import BatchSource
     from mpidl.train.step.custom.evaluation import describe_run
 
     source = BatchSource(config, data.train).first(8)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from mpidl.assembly.python_state import modules_of
 from mpidl.config.node_costs import find_node_costs
-from mpidl.modeling.python_state import modules_of
 from mpidl.sync import Strategy
 from mpidl.train.assemble import Parts
 

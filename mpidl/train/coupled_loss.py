@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
+from mpidl.assembly.custom_loss import refuse_gather
 from mpidl.config import Config
 from mpidl.data.loading.training import read_memory_limit
-from mpidl.modeling.custom_loss import refuse_gather
 from mpidl.nn import Loss
 from mpidl.sync import AnyStrategy
 from mpidl.train.step.engine import TrainingStep

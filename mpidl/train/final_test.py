@@ -7,14 +7,14 @@ import shlex
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files.outages import (
+    retrying,
+)
+from mpidl.base.log import logger
 from mpidl.checkpoint.file.loader import load_snapshot
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm import phases
 from mpidl.errors import CheckpointError, SecurityError, outage_code
-from mpidl.files.outages import (
-    retrying,
-)
-from mpidl.log import logger
 from mpidl.task import Evaluation
 from mpidl.train.assemble import Parts
 from mpidl.train.evaluator import Evaluator

@@ -1,4 +1,4 @@
-"""Connects a run with its past and its later use; see `mpidl.modeling.history`."""
+"""Connects a run with its past and its later use; see `mpidl.assembly.history`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,17 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import fields
 
+from mpidl.assembly.history.ranges import (
+    count_table_columns,
+    list_table_fields,
+    measure_ranges,
+    scan_extents,
+)
+from mpidl.assembly.normalization import require_pretrained_normalization
+from mpidl.base.files import write_value
+from mpidl.base.files.outages import retrying
+from mpidl.base.log import logger
+from mpidl.base.usercode.code import is_code
 from mpidl.checkpoint import SUFFIX
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.collectives import all_reduce
@@ -16,21 +27,10 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import readers_of
 from mpidl.errors import ConfigError, DataError
-from mpidl.files import write_value
-from mpidl.files.outages import retrying
-from mpidl.log import logger
-from mpidl.modeling.history.ranges import (
-    count_table_columns,
-    list_table_fields,
-    measure_ranges,
-    scan_extents,
-)
-from mpidl.modeling.normalization import require_pretrained_normalization
 from mpidl.report.stored import RANGES
 from mpidl.storage import choose_protection
 from mpidl.task.spec import CUSTOM, InputSpec
 from mpidl.train.assemble import Parts
-from mpidl.usercode.code import is_code
 
 # The options of built-in models that change what weights of the same shapes compute
 FUNCTION_OPTIONS = ("activation", "chosen", "groups", "heads", "pad_mode")
@@ -52,7 +52,7 @@ def check_run_of_weights(config: Config) -> None:
     """Compare the split and the model with those of the run of `model.weights`. On one rank."""
     path = Path(config.model.weights or "")
     if path.suffix == SUFFIX:
-        from mpidl.modeling.history.splits import warn_of_new_split
+        from mpidl.assembly.history.splits import warn_of_new_split
 
         with open_checkpoint(path) as file:
             meta = read_meta(file, path)
@@ -101,7 +101,7 @@ def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context:
     """Copy the dataset's function of --open into the run directory, unexecuted. Collective."""
     if (opener := spec.opener) is None:
         return
-    from mpidl.data.opener.function import write_opener_copy
+    from mpidl.importers.opener.function import write_opener_copy
 
     protection = choose_protection(seal_for, context, stored=True)
     copy = partial(write_opener_copy, opener, run, protection)

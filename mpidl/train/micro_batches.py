@@ -9,16 +9,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from mpidl.assembly.python_state import modules_of
 from mpidl.backend import Ops
+from mpidl.base.messages import list_names
+from mpidl.base.usercode.code import SHIPPED
+from mpidl.base.usercode.construction import construction_options
 from mpidl.config import Config
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import MpidlError
-from mpidl.messages import list_names
-from mpidl.modeling.python_state import modules_of
 from mpidl.nn import Model
 from mpidl.train.feed.data_sets import DataSets
-from mpidl.usercode.code import SHIPPED
-from mpidl.usercode.construction import construction_options
 
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
 BY_DEFAULT = "the default is one pass per rank"
@@ -116,7 +116,7 @@ def _describe_state(names: list[str]) -> str:
 
 
 def _try_training_step(config: Config, model: Model, data: DataSets) -> list[str]:
-    from mpidl.modeling.custom.build import step_layer
+    from mpidl.assembly.custom.build import step_layer
 
     with data.context.fail_together("trying the step"):
         return _find_advancing(config, data, step_layer(model))
@@ -131,7 +131,7 @@ def try_large_module(config: Config, data: DataSets, ops: Ops, layer: Any) -> No
 
 def _find_advancing(config: Config, data: DataSets, layer: Any) -> list[str]:
     """Return the names of the module's state that each call of `training_step` advances."""
-    from mpidl.modeling.custom.batches import BatchSource
+    from mpidl.assembly.custom.batches import BatchSource
     from mpidl.train.step.custom.evaluation import describe_run
 
     steps = -(-len(data.train) // config.train.global_batch)

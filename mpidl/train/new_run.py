@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from mpidl.assembly.matching import check_volume
+from mpidl.assembly.prediction import check_pairing
+from mpidl.base.messages import list_names
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import list_names
-from mpidl.modeling.matching import check_volume
-from mpidl.modeling.prediction import check_pairing
 from mpidl.nn.frozen import TORCH
 from mpidl.task import AUTO
 from mpidl.task.metrics import has_known_direction
@@ -21,7 +21,7 @@ from mpidl.train.coupled_loss import check_coupled_loss
 from mpidl.train.step.dynamic_parameters import PER_RANK_STATE
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.module import TorchModule
+    from mpidl.adapter.module import TorchModule
 
 
 def check_new_run(parts: Parts) -> None:

@@ -13,22 +13,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from mpidl.comm import objects
-from mpidl.comm.context import Context
-from mpidl.config import Config
-from mpidl.data.admission import readers_of
-from mpidl.data.storage.described.origins_file import find_origins
-from mpidl.errors import DataError, MpidlError
-from mpidl.log import logger
-from mpidl.messages import list_names
-from mpidl.modeling.baselines.evidence import ModelErrors, PairedTest, StoredErrors
-from mpidl.modeling.baselines.fitting import (
+from mpidl.assembly.baselines.evidence import ModelErrors, PairedTest, StoredErrors
+from mpidl.assembly.baselines.fitting import (
     FittedBaselines,
     fit_baselines,
     fit_median,
     has_baselines,
 )
-from mpidl.modeling.baselines.scoring import (
+from mpidl.assembly.baselines.scoring import (
     Baseline,
     BaselineScorer,
     derive_baselines,
@@ -36,15 +28,24 @@ from mpidl.modeling.baselines.scoring import (
     share_timeline,
     with_evidence,
 )
-from mpidl.modeling.baselines.timeline import NO_TIMELINE, Floats, count_steps_ahead, read_timeline
-from mpidl.modeling.evaluate import CheckedReader
-from mpidl.modeling.history.leaks import Leak, list_leaks
-from mpidl.observe.chart import Pictures
-from mpidl.observe.metrics import read_metrics
+from mpidl.assembly.baselines.timeline import NO_TIMELINE, Floats, count_steps_ahead, read_timeline
+from mpidl.assembly.evaluate import CheckedReader
+from mpidl.assembly.history.leaks import Leak, list_leaks
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
+from mpidl.base.usercode.code import is_code
+from mpidl.comm import objects
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.data.admission import readers_of
+from mpidl.data.storage.described.origins_file import find_origins
+from mpidl.errors import DataError, MpidlError
 from mpidl.options import full_names
 from mpidl.report.causes import LearningCurves, list_likely_causes
+from mpidl.report.chart import Pictures
 from mpidl.report.comparison import ONLY_LINEAR, BaselineComparison, choose_metric
 from mpidl.report.diagnosis import WriteNextRun, diagnose_curves, write_train_options
+from mpidl.report.metrics import read_metrics
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
 from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES
@@ -59,7 +60,6 @@ from mpidl.train.final_test import evaluate_best, find_best
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.state.saver import Saver
-from mpidl.usercode.code import is_code
 
 
 class _Evaluated(NamedTuple):

@@ -17,7 +17,18 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
+from mpidl.assembly.baselines.fitting import read_training_sample
+from mpidl.assembly.baselines.groups import read_sample_groups
+from mpidl.assembly.baselines.ridge import Matrix, cross_validate_ridge
+from mpidl.assembly.build import build_model, build_optimizer
+from mpidl.assembly.fields.channels import name_target_channels
+from mpidl.assembly.inputs import choose_task
+from mpidl.assembly.transforms.automatic import choose_transforms
+from mpidl.assembly.transforms.fit import fit_transforms
+from mpidl.assembly.transforms.log import fit_logs, list_logs, read_variables
+from mpidl.assembly.transforms.skip import UNFITTED_DENSE_PATH, list_rows, measure_spread
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import route_messages
 from mpidl.config import Config
 from mpidl.config.suggest.exact import RecipeTrial, TrialChoices
 from mpidl.config.transforms import settle_transforms
@@ -26,17 +37,6 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import list_indices
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import SecurityError
-from mpidl.log import route_messages
-from mpidl.modeling.baselines.fitting import read_training_sample
-from mpidl.modeling.baselines.groups import read_sample_groups
-from mpidl.modeling.baselines.ridge import Matrix, cross_validate_ridge
-from mpidl.modeling.build import build_model, build_optimizer
-from mpidl.modeling.fields.channels import name_target_channels
-from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.transforms.automatic import choose_transforms
-from mpidl.modeling.transforms.fit import fit_transforms
-from mpidl.modeling.transforms.log import fit_logs, list_logs, read_variables
-from mpidl.modeling.transforms.skip import UNFITTED_DENSE_PATH, list_rows, measure_spread
 from mpidl.nn import Model
 from mpidl.nn.losses.builtin import MSELoss
 from mpidl.optim.schedules import LearningRate

@@ -14,7 +14,9 @@ from typing import Any, TypeVar, cast
 from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.build import check_built_model, check_compression, fill_model
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import logger
 from mpidl.checkpoint.file.format import META
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays
@@ -25,8 +27,6 @@ from mpidl.config import CheckpointConfig, Config, SyncConfig
 from mpidl.config.recommended import apply_recommended
 from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import CheckpointError, wrap
-from mpidl.log import logger
-from mpidl.modeling.build import check_built_model, check_compression, fill_model
 from mpidl.nn import FlatParameters, Model
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division

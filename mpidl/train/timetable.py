@@ -73,8 +73,8 @@ def find_counting_code(parts: Parts, hooks: frozenset[str]) -> str:
     if not parts.has_schedule:
         return "a scheduler of configure_optimizers"
     if parts.task.spec.task == CUSTOM:
-        from mpidl.modeling.custom.build import step_layer
-        from mpidl.nn.torch.lightning.classes import defines
+        from mpidl.adapter.lightning.classes import defines
+        from mpidl.assembly.custom.build import step_layer
 
         if defines(step_layer(parts.model).module, "validation_step"):
             return "the module's validation_step"

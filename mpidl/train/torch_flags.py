@@ -20,14 +20,14 @@ def torch_flags(backend: BackendConfig, model: Model) -> AbstractContextManager[
     """Return a context in which PyTorch follows the settings of `backend` that are given."""
     if not model.autocasts:
         return nullcontext()
-    from mpidl.nn.torch.device import device_of
+    from mpidl.adapter.device import device_of
 
     return flags_for_device(backend, device_of(model.ops).kind)
 
 
 def flags_for_device(backend: BackendConfig, kind: str) -> AbstractContextManager[None]:
     """Return the context of `torch_flags` for a module on a device of type `kind`."""
-    from mpidl.nn.torch.flags import using_flags
+    from mpidl.adapter.flags import using_flags
 
     return using_flags(
         kind,

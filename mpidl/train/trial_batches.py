@@ -12,12 +12,12 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
+from mpidl.assembly.python_state import modules_of
+from mpidl.base.usercode.python_state import PythonState
 from mpidl.errors import DataError, MpidlError, NumericsError, is_out_of_memory
-from mpidl.modeling.python_state import modules_of
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.step.engine import passes_of
-from mpidl.usercode.python_state import PythonState
 
 Attempt = Callable[[int], object]  # runs the first (0) or the last (-1) batch; collective
 
@@ -98,7 +98,7 @@ def _leaving_no_trace(parts: Parts) -> Iterator[None]:
         for array in arrays:
             array[...] = model.ops.to_device(copies.pop(0))
         if modules:
-            from mpidl.nn.torch.memory import trim_heap
+            from mpidl.adapter.memory import trim_heap
 
             trim_heap()
         for restore in restores:

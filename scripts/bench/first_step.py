@@ -108,7 +108,7 @@ def measure(name: str, ranks: int, runs: int, folder: Path) -> dict[str, object]
 
 
 def main() -> None:
-    from mpidl.observe.table import markdown_table
+    from mpidl.report.table import markdown_table
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("models", nargs="*", metavar="MODEL", help=f"of {', '.join(MODELS)}")

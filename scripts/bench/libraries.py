@@ -34,7 +34,7 @@ from mpidl.config import load_on_root
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 BATCH, STEPS, CLASSES, TOKENS, LR = 16, 3, 4, 32, 1e-3
 TEXT = {"vocab_size": TOKENS, "num_labels": CLASSES, "pad_token_id": 0}

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 from tests.support.peak_memory import BARS, RANKS, Bar, bytes_per_parameter
 
 

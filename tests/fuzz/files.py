@@ -15,10 +15,10 @@ import msgspec
 import numpy as np
 import pytest
 
-from mpidl.data.formats import open_source
 from mpidl.data.schema.manifest import IndexLocation
 from mpidl.data.storage.arrays.array_header import ArrayHeader
 from mpidl.data.storage.arrays.shard_index import ShardIndex, read_index
+from mpidl.importers.formats import open_source
 from mpidl.migrations.stamps import add_version, read_versioned
 from tests.fuzz.target import TARGETS, Target, by_file, target
 from tests.support.data.formats import idx
@@ -58,7 +58,7 @@ def read_all(path: Path) -> None:
 
 
 def _raw(name: str, module: str, suffix: str, make: Callable[[], bytes]) -> None:
-    @target(name, f"mpidl.data.formats.{module}")
+    @target(name, f"mpidl.importers.formats.{module}")
     def _make(folder: Path) -> Target:
         return Target([make()], by_file(folder / f"a{suffix}", read_all))
 
@@ -117,7 +117,9 @@ _raw("text", "text", ".txt", lambda: "one text\n\nanother é\n".encode() * 50)
 _raw("JSONL file", "tabular", ".jsonl", lambda: b'{"a": {"b": 1.5}, "v": [1, 2], "y": "u"}\n' * 3)
 
 
-@target("Hugging Face file", "mpidl.data.formats.huggingface", "mpidl.data.records.binary")
+@target(
+    "Hugging Face file", "mpidl.importers.formats.huggingface", "mpidl.importers.records.binary"
+)
 def _huggingface(folder: Path) -> Target:
     from tests.support.data.columnar import photos
 
@@ -125,19 +127,19 @@ def _huggingface(folder: Path) -> Target:
     return Target([seed], by_file(folder / "b.arrow", read_all))
 
 
-@target("TIFF file", "mpidl.data.sources.tiff")
+@target("TIFF file", "mpidl.importers.common.tiff")
 def _tiff(folder: Path) -> Target:
     pytest.importorskip("tifffile").imwrite(folder / "a.tif", np.ones((2, 5, 6), np.uint16))
     return Target([(folder / "a.tif").read_bytes()], by_file(folder / "b.tif", read_all))
 
 
-@target("NetCDF-3 file", "mpidl.data.formats.netcdf")
+@target("NetCDF-3 file", "mpidl.importers.formats.netcdf")
 def _netcdf3(folder: Path) -> Target:
     dataset = pytest.importorskip("xarray").Dataset({"u": (("time", "x"), np.ones((3, 2)))})
     return Target([bytes(dataset.to_netcdf(engine="scipy"))], by_file(folder / "a.nc", read_all))
 
 
-@target("CSV file", "mpidl.data.tables.text.dialect", "mpidl.data.tables.text.content")
+@target("CSV file", "mpidl.importers.tables.text.dialect", "mpidl.importers.tables.text.content")
 def _csv(folder: Path) -> Target:
     text = b'a,"b c",label\n1,2.5,x\n-3e2,0,"y"\n4,5,x\n'
     spaces = b"# t   p label\n 1.5  2   a b\n 2.5  3   y\n 3.5  4   y\n"
@@ -148,13 +150,13 @@ def _csv(folder: Path) -> Target:
 
 @target(
     "records",
-    "mpidl.data.records.files",
-    "mpidl.data.records.json_text",
-    "mpidl.data.records.delimited",
-    "mpidl.data.records.template",
+    "mpidl.importers.records.files",
+    "mpidl.importers.records.json_text",
+    "mpidl.importers.records.delimited",
+    "mpidl.importers.records.template",
 )
 def _records(folder: Path) -> Target:
-    from mpidl.data.records.files import RecordFiles
+    from mpidl.importers.records.files import RecordFiles
 
     def read(path: Path) -> None:
         with RecordFiles([path]) as files:
@@ -171,7 +173,7 @@ def _records(folder: Path) -> Target:
     )
 
 
-@target("workbook", "mpidl.data.tables.text.content", "mpidl.data.tables.text.sheet_area")
+@target("workbook", "mpidl.importers.tables.text.content", "mpidl.importers.tables.text.sheet_area")
 def _workbook(folder: Path) -> Target:
     pytest.importorskip("python_calamine")
     made = write_workbook(folder / "a.xlsx", [[["a", "label"], [1, "x"], [2.5, "y"]]])
@@ -278,9 +280,9 @@ def _weights(folder: Path) -> Target:
     return Target(seeds, by_file(folder / "a.safetensors", parse))
 
 
-@target("metrics.jsonl", "mpidl.observe.metrics")
+@target("metrics.jsonl", "mpidl.report.metrics")
 def _metrics(folder: Path) -> Target:
-    from mpidl.observe.metrics import read_metrics
+    from mpidl.report.metrics import read_metrics
 
     seed = b'{"kind": "step", "step": 1, "loss": 2.5}\n{"kind": "resume", "step": 0}\n'
     return Target([seed], by_file(folder / "metrics.jsonl", read_metrics))

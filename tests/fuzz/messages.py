@@ -47,10 +47,10 @@ def _value(folder: Path) -> Target:
     return Target([b"T" + objects.pack(held), b"F" + free], parse)
 
 
-@target("state of a PyTorch program", "mpidl.nn.torch.snapshot.codec", "mpidl.torch.resume.files")
+@target("state of a PyTorch program", "mpidl.adapter.snapshot.codec", "mpidl.torch.resume.files")
 def _snapshot(folder: Path) -> Target:
     torch = pytest.importorskip("torch")
-    from mpidl.nn.torch.snapshot import codec
+    from mpidl.adapter.snapshot import codec
     from mpidl.torch.resume import files
 
     value = {1: (np.ones(2), {b"a"}), "b": [torch.eye(2).to_sparse(), np.random.default_rng(0)]}
@@ -66,10 +66,10 @@ def _snapshot(folder: Path) -> Target:
     return Target([b"V" + codec.encode(value, "value").tobytes(), b"I" + index], parse)
 
 
-@target("attributes of a module", "mpidl.nn.torch.tracking.attributes")
+@target("attributes of a module", "mpidl.adapter.tracking.attributes")
 def _attributes(folder: Path) -> Target:
     pytest.importorskip("torch")
-    from mpidl.nn.torch.tracking.attributes import SavedState, decode_state
+    from mpidl.adapter.tracking.attributes import SavedState, decode_state
 
     return Target([msgspec.msgpack.encode(SavedState(7))], lambda data: decode_state(data, "net"))
 
@@ -183,11 +183,11 @@ def _models(folder: Path) -> Target:
     return Target([seed], by_file(folder / "models.toml", load_settings))
 
 
-@target("description of layers", "mpidl.modeling.handbuilt.values")
+@target("description of layers", "mpidl.assembly.handbuilt.values")
 def _layers(folder: Path) -> Target:
     from mpidl import Predictor, create_ops, nn, save_model
+    from mpidl.assembly.handbuilt.rebuild import rebuild_network
     from mpidl.checkpoint.file.reader import decode_meta
-    from mpidl.modeling.handbuilt.rebuild import rebuild_network
 
     layers = [nn.Residual([nn.Conv1D(1, pad_mode="circular")]), nn.AlongAxis(0, np.eye(2))]
     model = nn.Model(layers, (2, 1), create_ops("numpy"))

@@ -8,9 +8,9 @@ from pathlib import Path
 from tests.fuzz.target import Target, by_file, target
 
 
-@target("index of sharded weights", "mpidl.files.weight_index")
+@target("index of sharded weights", "mpidl.base.files.weight_index")
 def _index(folder: Path) -> Target:
-    from mpidl.pretrained.folder import open_folder
+    from mpidl.models.pretrained.folder import open_folder
 
     shard = "model-00001-of-00001.safetensors"
     (folder / shard).touch()
@@ -22,7 +22,7 @@ def _index(folder: Path) -> Target:
 
 @target("modules of sentence-transformers")
 def _modules(folder: Path) -> Target:
-    from mpidl.pretrained.sentence import read_recipe
+    from mpidl.models.pretrained.sentence import read_recipe
 
     (folder / "1_Pooling").mkdir()
     (folder / "1_Pooling" / "config.json").write_text('{"pooling_mode": "cls"}')
@@ -32,9 +32,9 @@ def _modules(folder: Path) -> Target:
     return Target([seed], by_file(folder / "modules.json", lambda path: read_recipe(path.parent)))
 
 
-@target("chat messages", "mpidl.pretrained.processor")
+@target("chat messages", "mpidl.models.pretrained.processor")
 def _messages(folder: Path) -> Target:
-    from mpidl.pretrained.processor import read_messages
+    from mpidl.models.pretrained.processor import read_messages
 
     seed = b'[{"role": "user", "content": "a"}, {"role": "assistant", "tool_calls": [{}]}]'
     return Target([seed], lambda content: read_messages(content.decode(errors="surrogateescape")))

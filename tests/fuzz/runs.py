@@ -12,16 +12,16 @@ import pytest
 from tests.fuzz.target import Target, by_file, target
 
 
-@target("configuration in TOML", "mpidl.files")
+@target("configuration in TOML", "mpidl.base.files")
 def _toml(folder: Path) -> Target:
-    from mpidl.files import read_toml
+    from mpidl.base.files import read_toml
 
     return Target([b'[data]\ntrain = "x"\n[optim]\nlr = 0.1\n'], by_file(folder / "a", read_toml))
 
 
-@target("limits of the watchdog", "mpidl.fault.limits")
+@target("limits of the watchdog", "mpidl.comm.fault.limits")
 def _limits(folder: Path) -> Target:
-    from mpidl.fault.limits import load
+    from mpidl.comm.fault.limits import load
 
     return Target([b'{"step": 1.5, "set-up": 20}'], by_file(folder / "limits.json", load))
 
@@ -40,7 +40,7 @@ def _runs(folder: Path) -> Target:
     )
 
 
-@target("metrics of a run that is watched", "mpidl.report.status", "mpidl.observe.metrics")
+@target("metrics of a run that is watched", "mpidl.report.status", "mpidl.report.metrics")
 def _status(folder: Path) -> Target:
     from mpidl.report.facts import read_facts
     from mpidl.report.page import render
@@ -73,10 +73,10 @@ def _callback(folder: Path) -> Target:
     return Target([seed], lambda data: decode_callback_state(data, "Log"))
 
 
-@target("flight recorder", "mpidl.fault.flight")
+@target("flight recorder", "mpidl.comm.fault.flight")
 def _flight(folder: Path) -> Target:
-    from mpidl.fault import flight
-    from mpidl.fault.recorder import Recorder
+    from mpidl.comm.fault import flight
+    from mpidl.comm.fault.recorder import Recorder
 
     recorder = Recorder(folder, 0, 1)
     recorder.close()
@@ -84,9 +84,9 @@ def _flight(folder: Path) -> Target:
     return Target([content], by_file(folder / f"other{flight.SUFFIX}", flight.read))
 
 
-@target("lock of a run directory", "mpidl.files.lock")
+@target("lock of a run directory", "mpidl.base.files.lock")
 def _lock(folder: Path) -> Target:
-    from mpidl.files.lock import LockHolder
+    from mpidl.base.files.lock import LockHolder
 
     def read(content: bytes) -> None:
         if (holder := LockHolder.parse(content)) is not None:
@@ -114,8 +114,8 @@ def _attempts(folder: Path) -> Target:
 
 @target("records of jobs", "mpidl.cluster.records")
 def _records(folder: Path) -> Target:
+    from mpidl.base.environment import JOBS
     from mpidl.cluster.records import Submission, load_records
-    from mpidl.environment import JOBS
 
     os.environ[JOBS.name] = str(folder)
     made = Submission("a", "slurm", "run.toml", ("runs/a",), 0, "/home/me", "/home/me/a.sh", 1.0)
@@ -168,8 +168,8 @@ def _run_record(folder: Path) -> Target:
 
 @target("record of a writer", "mpidl.data.schema.writer_record")
 def _writer_record(folder: Path) -> Target:
-    from mpidl.data.prepare.growing.records import WriterState, save_writer_record
     from mpidl.data.schema.writer_record import load_writer_record
+    from mpidl.data.writing.records import WriterState, save_writer_record
 
     path = folder / "writer.bin"
     save_writer_record(path, WriterState(3, values=(b"a",)), None)
@@ -237,9 +237,9 @@ def _fingerprints(folder: Path) -> Target:
     return Target([seed], lambda raw: judge_restart(FingerprintHistory.decode(raw), None, []))
 
 
-@target("verified restarts of a script", "mpidl.observe.verification")
+@target("verified restarts of a script", "mpidl.report.verification")
 def _verification(folder: Path) -> Target:
-    from mpidl.observe.verification import NAME, read_verification
+    from mpidl.report.verification import NAME, read_verification
 
     read = by_file(folder / NAME, lambda path: read_verification(path.parent).lines)
     return Target([b'{"latest": "a", "warnings": ["b"]}'], read)

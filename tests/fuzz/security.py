@@ -231,7 +231,7 @@ def _seen(folder: Path) -> Target:
 
 @target("settings of the site", "mpidl.storage.settings")
 def _section(folder: Path) -> Target:
-    from mpidl.environment import SECURITY
+    from mpidl.base.environment import SECURITY
     from mpidl.storage.settings import site_security
 
     path = folder / "security.toml"

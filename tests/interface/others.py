@@ -10,7 +10,7 @@ from pathlib import Path
 
 import mpidl.errors
 import mpidl.serving
-from mpidl.environment import VARIABLES
+from mpidl.base.environment import VARIABLES
 from tests.interface.facts import Facts, Interface
 from tests.paths import ROOT
 

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from mpidl.accelerator.process import ProcessPlace, this_process
+from mpidl.base.accelerator.process import ProcessPlace, this_process
 from mpidl.comm.device import nccl
 from tests.gpu.mock_cupy import device, fake_cupy
 from tests.gpu.mock_cupy.settings import configured

@@ -17,20 +17,20 @@ import numpy as np
 
 from mpidl.cli.arguments import ReadingOptions
 from mpidl.comm.context import together
-from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
-from mpidl.data.sources.series_order import order_steps
 from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
+from mpidl.importers.common.series.order import order_steps
+from mpidl.importers.formats import open_source
 from tests.roundtrip.dialects import Dialect, draw_dialect, write_table
 from tests.roundtrip.truth import Column, Truth, draw_truth
 from tests.support.thread_ranks import on_ranks
 
 # Smaller limits, with which ordinary tables also span many blocks and are split among the ranks
 SMALL_LIMITS = {
-    "mpidl.data.tables.text.blocks.BLOCK": 4096,
-    "mpidl.data.tables.text.table._SMALL": 0,
-    "mpidl.data.tables.scan.TEXT_BYTES": 2048,
+    "mpidl.importers.tables.text.blocks.BLOCK": 4096,
+    "mpidl.importers.tables.text.table._SMALL": 0,
+    "mpidl.importers.tables.scan.TEXT_BYTES": 2048,
 }
 PASSED = ("exact", "exact with an option")
 

@@ -1,4 +1,4 @@
-"""A lint rule: only `mpidl.patches` uses private PyTorch names, or assigns to PyTorch or builtins.
+"""A lint rule: only `mpidl.base.patches` uses private PyTorch names, or assigns to PyTorch or builtins.
 
 `python -m tests.static.patch_rule` lists the violations. Types are not inferred. A private
 attribute counts as PyTorch's if common PyTorch objects have it, or if mpidl never defines it.

@@ -29,7 +29,7 @@ NAMES_ONLY = {
     ("mpidl.launch.observer", "train"),
     ("mpidl.launch.rank", "fleet"),
     ("mpidl.launch.verify.script", "train"),
-    ("mpidl.usercode.generators", "torch"),
+    ("mpidl.base.usercode.generators", "torch"),
 }
 
 

@@ -15,7 +15,7 @@ def test_every_reference_in_the_source_has_a_python_form() -> None:
     names = {"Option": set(), "SettingName": set(), "Phrase": set()}
     for path in (ROOT / "mpidl").rglob("*.py"):
         source = path.read_text()
-        if "from mpidl.messages import" not in source or path.name == "rendering.py":
+        if "from mpidl.base.messages import" not in source or path.name == "rendering.py":
             continue
         for node in ast.walk(parse(source)):
             kind = getattr(getattr(node, "func", None), "id", "")

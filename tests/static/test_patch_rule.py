@@ -1,4 +1,4 @@
-"""Only `mpidl.patches` patches PyTorch or uses its private names."""
+"""Only `mpidl.base.patches` patches PyTorch or uses its private names."""
 
 import ast
 

@@ -24,7 +24,7 @@ GROWN_METHODS = {"iterate_epochs": 10}  # its released arguments, `ignore` and `
 # The limits of constructors whose released arguments have gained one, such as `pad_mode` or `comm`
 GROWN_CONSTRUCTORS = {
     ROOT / "mpidl/nn/layers/conv.py": 9,
-    ROOT / "mpidl/data/prepare/appending.py": 11,
+    ROOT / "mpidl/data/writing/shard_writer.py": 11,
     ROOT / "mpidl/data/loading/sampler.py": 13,
     ROOT / "mpidl/fleet/optimizer.py": 9,
     ROOT / "mpidl/nn/model.py": 9,

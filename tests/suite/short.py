@@ -7,7 +7,7 @@ SUBJECTS = {
         unit/data/loading/test_loader.py unit/data/loading/test_sampler.py
         unit/data/loading/test_drawn_epochs.py unit/data/loading/test_members.py
         unit/data/loading/test_poisson.py unit/data/loading/test_dealing.py
-        unit/data/prepare/test_parts.py unit/data/prepare/test_writer_direct.py
+        unit/data/writing/test_parts.py unit/data/writing/test_writer_direct.py
         ranks/data/test_commits.py ranks/data/test_shard_writer.py ranks/data/test_sharding.py
         """,
     "kernels, in C, in NumPy and on the mock GPU": """

@@ -14,7 +14,7 @@ from tests.suite.warm.stub import SERVERS
 HEAD = "import os, sys, time\nprint(hasattr(sys, 'is_warm_fork'), flush=True)\n"
 OBSERVER = """
 import tempfile
-from mpidl.patches.imports import after_import
+from mpidl.base.patches.imports import after_import
 for name in "torch", "torch.optim.optimizer":
     after_import(name, lambda module: print(module.__name__))
 print("torch" in sys.modules, input(), sys.argv, sys.path[:3], __file__, __name__)

@@ -2,8 +2,8 @@
 
 from contextlib import closing
 
+from mpidl.base.log import route_messages
 from mpidl.config import build_config
-from mpidl.log import route_messages
 from mpidl.train.state.kept_choices import follow_checkpoint
 from mpidl.train.trainer import Trainer
 from tests.paths import ROOT

@@ -16,9 +16,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpidl.accelerator.process import this_process
+from mpidl.base.accelerator.process import this_process
 from mpidl.comm import context as job_context
-from mpidl.comm import phases, signals, watchdog
+from mpidl.comm import phases, signals
+from mpidl.comm.hangs import watchdog
 from mpidl.data.loading.loader import batch_listeners
 from mpidl.fleet import ranks, stopping
 from tests.support.thread_nodes import on_nodes

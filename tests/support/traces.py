@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from mpidl.observe.perfetto import Slice
+from mpidl.report.perfetto import Slice
 
 perfetto = pytest.importorskip("perfetto.protos.perfetto.trace.perfetto_trace_pb2")
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from mpidl.base.messages import MessageText, Option
 from mpidl.comm.objects import ErrorRecord, pack, unpack
-from mpidl.data.prepare.isolation import run_apart
 from mpidl.errors import CollectiveError, DataError, MpidlError, unreadable, wrap
-from mpidl.messages import MessageText, Option
+from mpidl.importers.planning.isolation import run_apart
 from tests.support.raising import raises
 
 

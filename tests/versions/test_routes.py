@@ -18,12 +18,12 @@ from torch import nn  # noqa: E402
 import mpidl  # noqa: E402
 import mpidl.torch as hvd  # noqa: E402
 from mpidl import distributed as dist  # noqa: E402
+from mpidl.base.patches.lookup import torch_at_least  # noqa: E402
 from mpidl.check.job import check_job  # noqa: E402
 from mpidl.cli.export import ExportCommand  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import CollectiveError, PlatformError  # noqa: E402
 from mpidl.nn import from_torch  # noqa: E402
-from mpidl.patches.lookup import torch_at_least  # noqa: E402
 from tests.ranks.check import models  # noqa: E402
 from tests.ranks.custom_step import runs as custom  # noqa: E402
 from tests.ranks.differential.outcomes import run_case  # noqa: E402

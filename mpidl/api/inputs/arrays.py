@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Reference
 from mpidl.data.schema.missing import fill_masked
-from mpidl.data.sources.labels import advise_on_twins
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
+from mpidl.importers.common.labels import advise_on_twins
 
 
 class NumberColumns(NamedTuple):
@@ -47,8 +47,8 @@ def read_frame(
     Raises:
         DataError: A column cannot be encoded, or has no unique name.
     """
-    from mpidl.data.tables.read import read_table
-    from mpidl.data.tables.stored import FrameTable
+    from mpidl.importers.tables.read import read_table
+    from mpidl.importers.tables.stored import FrameTable
 
     roles = replace(
         stored, missing=True, defers_gaps=not stored.missing, known=known or {}, apart=True

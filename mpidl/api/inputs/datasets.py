@@ -19,11 +19,11 @@ from mpidl.api.inputs.given import (
     is_disabled_split,
 )
 from mpidl.api.settings import WHERE
+from mpidl.assembly.datasets import DatasetObject
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.names import name_object, names_dataset
-from mpidl.data.prepare.split import divide
 from mpidl.errors import ConfigError, DataError
-from mpidl.modeling.datasets import DatasetObject
+from mpidl.importers.planning.split import divide
 
 
 @dataclass

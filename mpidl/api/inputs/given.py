@@ -24,13 +24,13 @@ from mpidl.api.inputs.samples import (
 )
 from mpidl.api.inputs.storing import GivenSamples, SampleFolders, SampleStorage, store_samples
 from mpidl.api.settings import WHERE
+from mpidl.assembly.datasets import DatasetObject
 from mpidl.comm.context import Context
 from mpidl.config.suggest.collect import choose_held_out, find_splits
 from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError
-from mpidl.modeling.datasets import DatasetObject
 from mpidl.storage import current_operation
 
 SHARE = 0.2  # default fraction of the samples that is held out for validation

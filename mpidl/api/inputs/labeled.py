@@ -11,14 +11,14 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.api.inputs.labels import LABEL, Coding, read_labels
-from mpidl.data.formats import open_source
-from mpidl.data.opener.conversion import convert_dataset, find_result_kind
-from mpidl.data.opener.file import FileResults, with_results
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.axes import auxiliary
 from mpidl.data.sources.source import Roles, Source
-from mpidl.data.sources.variables import VariableOptions, choose_variables, describe_variables
 from mpidl.errors import DataError
+from mpidl.importers.common.variables import VariableOptions, choose_variables, describe_variables
+from mpidl.importers.formats import open_source
+from mpidl.importers.opener.conversion import convert_dataset, find_result_kind
+from mpidl.importers.opener.file import FileResults, with_results
 from mpidl.task import InputSpec
 
 if TYPE_CHECKING:

@@ -13,16 +13,16 @@ from mpidl.api.inputs.given import is_names
 from mpidl.api.inputs.labeled import LabeledSamples, is_xarray_dataset
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, order_labels, typed
 from mpidl.api.inputs.samples import Pair
-from mpidl.data.opener.conversion import convert_frame, find_result_kind
-from mpidl.data.opener.file import FileResults, with_results
+from mpidl.assembly.by_name import check_labeled_values
+from mpidl.base.extras import load_extra
 from mpidl.data.schema.categories import CASE
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.missing import fill_masked
 from mpidl.data.schema.plan import OPEN
 from mpidl.errors import DataError
-from mpidl.extras import load_extra
+from mpidl.importers.opener.conversion import convert_frame, find_result_kind
+from mpidl.importers.opener.file import FileResults, with_results
 from mpidl.inference.inputs.samples import as_trained
-from mpidl.modeling.by_name import check_labeled_values
 from mpidl.task import InputSpec
 from mpidl.task.spec import CUSTOM
 

@@ -39,12 +39,12 @@ from mpidl.comm.objects import largest
 from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
-from mpidl.data.formats import open_source
 from mpidl.data.schema.categories import ANY_CASE, CASE, EXACT_CASE
 from mpidl.data.schema.field import GIVEN_AS, Arrays, FieldMetadata, Reference
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ColumnPlan, ReadingPlan
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import DataError
+from mpidl.importers.formats import open_source
 from mpidl.storage import temporary_file
 
 ARRAYS = (np.ndarray, list, tuple, Mapping)

@@ -19,8 +19,8 @@ import numpy as np
 
 from mpidl.api.inputs.labels import LABEL, Coding
 from mpidl.api.inputs.samples import Known, Pair, SampleOptions, read_samples
+from mpidl.assembly.datasets import DatasetObject
 from mpidl.comm.context import Context
-from mpidl.data.prepare.split import by_class, divide
 from mpidl.data.prepare.writer import WriteOptions, write_parts
 from mpidl.data.schema.field import Arrays, FieldMetadata, to_storable
 from mpidl.data.schema.manifest import NAME, Manifest
@@ -28,7 +28,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from mpidl.modeling.datasets import DatasetObject
+from mpidl.importers.planning.split import by_class, divide
 from mpidl.storage import choose_protection, current_operation
 from mpidl.task import TASKS
 

@@ -14,20 +14,20 @@ from mpidl.api.inputs.labeled import is_xarray_dataset
 from mpidl.api.inputs.labels import Coding
 from mpidl.api.inputs.named import as_dataset, as_file, coding_of
 from mpidl.api.inputs.samples import Pair, SampleOptions, read_samples
+from mpidl.assembly.by_name import check_labeled_values
+from mpidl.base.log import route_messages
 from mpidl.comm.context import Context
-from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.field import Field, Statistics, check_field_units
 from mpidl.data.schema.grid_comparison import TRAINING_DATA
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
+from mpidl.importers.planning.matching import fit_to_fields
 from mpidl.inference.inputs.entrance import (
     ModelOpener,
     open_new,
 )
-from mpidl.log import route_messages
-from mpidl.modeling.by_name import check_labeled_values
 from mpidl.task import FieldSpec, InputSpec
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import cupy as cp
 
-from mpidl.environment import nccl_abort
-from mpidl.log import logger
+from mpidl.base.environment import nccl_abort
+from mpidl.base.log import logger
 
 Work = Callable[[], None]
 _launch_streams: dict[int, int] = {}  # for each capturing stream, the stream that was current

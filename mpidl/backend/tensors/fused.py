@@ -12,7 +12,7 @@ from torch import Tensor
 from mpidl.backend.contract.optim import FusedGroup
 from mpidl.backend.kernels import codes
 from mpidl.backend.tensors.kernels import views_of
-from mpidl.patches.devices import fused_optimizer
+from mpidl.base.patches.devices import fused_optimizer
 
 LONGEST = 1 << 30  # elements of a view; older kernels have 32-bit offsets
 _CONTROL = codes("CONTROL")

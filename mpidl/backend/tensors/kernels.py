@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from mpidl.backend.kernels import codes
-from mpidl.patches.devices import multiply_each, norm_each
+from mpidl.base.patches.devices import multiply_each, norm_each
 
 Tensor = Any
 CHUNK = 1 << 25  # elements that are updated at once, which bounds the temporary memory

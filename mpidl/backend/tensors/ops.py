@@ -10,10 +10,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from mpidl.accelerator.array import TensorArray, tensor_module
-from mpidl.accelerator.cupy_view import call_cupy, has_cupy_view
-from mpidl.accelerator.gpus import describe_device, device_memory, device_module
-from mpidl.accelerator.streams import TensorStream
 from mpidl.backend.array import Array
 from mpidl.backend.contract.optim import FusedGroup, OptimOps, Slots, StepRate
 from mpidl.backend.cuda.optim import DeviceOptimOps
@@ -24,8 +20,12 @@ from mpidl.backend.table import KERNELS
 from mpidl.backend.tensors.compress import COMPRESSION
 from mpidl.backend.tensors.fused import FusedStep
 from mpidl.backend.tensors.kernels import TORCH, join_short, views_of
-from mpidl.log import logger
-from mpidl.patches.devices import copy_each, has_fused_optimizer
+from mpidl.base.accelerator.array import TensorArray, tensor_module
+from mpidl.base.accelerator.cupy_view import call_cupy, has_cupy_view
+from mpidl.base.accelerator.gpus import describe_device, device_memory, device_module
+from mpidl.base.accelerator.streams import TensorStream
+from mpidl.base.log import logger
+from mpidl.base.patches.devices import copy_each, has_fused_optimizer
 
 SMALL = 1 << 20  # bytes that `to_device` copies through pinned memory, which PyTorch never frees
 # Inputs whose dtype lacks arithmetic in PyTorch are converted.

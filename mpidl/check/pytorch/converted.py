@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from mpidl.adapter.convert.weights import WeightOrigin
 from mpidl.check.compare import Reference
 from mpidl.check.steps import RecordedStep, StepInput, Tensors
 from mpidl.nn.frozen import OF_LOSS
-from mpidl.nn.torch.convert.weights import WeightOrigin
 
 
 def to_module_layout(step: RecordedStep, origins: Mapping[str, WeightOrigin]) -> RecordedStep:

@@ -11,12 +11,12 @@ import torch
 from msgspec.structs import asdict
 from torch.nn import functional
 
+from mpidl.adapter.tensors import channels_second, to_channels_last
 from mpidl.config import LossConfig
 from mpidl.nn import Loss
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.losses.custom import OwnLoss
-from mpidl.nn.torch.tensors import channels_second, to_channels_last
 from mpidl.task.probabilities import ProbabilityLoss
 
 Criterion = Callable[[Any, Any], Any]  # (the module's outputs, targets with channels last) -> loss

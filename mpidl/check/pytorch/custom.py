@@ -15,6 +15,12 @@ import torch
 from msgspec import structs
 
 from mpidl import step
+from mpidl.adapter.device import device_of
+from mpidl.adapter.step.graph import count_targets
+from mpidl.adapter.step.layer import TRAINING, call_step
+from mpidl.adapter.step.split import find_split_difference
+from mpidl.adapter.step.terms import map_leaves, move_batch
+from mpidl.assembly.custom.batches import BatchSource, field_collator
 from mpidl.check.causes import Cause, Randomness
 from mpidl.check.pytorch.randomness import FixedRandomness
 from mpidl.check.pytorch.reference import Objective, PlainTraining, without_batch_statistics
@@ -22,12 +28,6 @@ from mpidl.check.trials import read_batches
 from mpidl.config import Config
 from mpidl.data.custom.dropping import open_batch, unmarked
 from mpidl.data.custom.reader import CustomReader
-from mpidl.modeling.custom.batches import BatchSource, field_collator
-from mpidl.nn.torch.device import device_of
-from mpidl.nn.torch.step.graph import count_targets
-from mpidl.nn.torch.step.layer import TRAINING, call_step
-from mpidl.nn.torch.step.split import find_split_difference
-from mpidl.nn.torch.step.terms import map_leaves, move_batch
 from mpidl.train.assemble import Parts
 
 MicroBatch = tuple[int, Any, Any]  # its index in the global batch, the batch, its samples

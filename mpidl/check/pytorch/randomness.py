@@ -18,10 +18,10 @@ import numpy as np
 import torch
 
 from mpidl import step
+from mpidl.base.patches import private
+from mpidl.base.usercode.generators import host_fingerprints
 from mpidl.check.causes import Randomness
 from mpidl.data.custom.seeding import is_reading, mix_seed
-from mpidl.patches import private
-from mpidl.usercode.generators import host_fingerprints
 
 DROPOUT_ARGUMENTS = ("dropout_p", "dropout")  # of fused attention and recurrent kernels
 # An axis indexes the samples, has the same size for any batch, or varies, like a number of atoms.

@@ -17,6 +17,11 @@ import msgspec
 import numpy as np
 import torch
 
+from mpidl.adapter.device import device_of
+from mpidl.adapter.optim import SEED_KEY, read_optimizers
+from mpidl.adapter.tensors import channels_second
+from mpidl.adapter.tracking.effects import keep_in_eval_mode
+from mpidl.base.patches.private import BatchNormBase
 from mpidl.check.causes import Randomness
 from mpidl.check.pytorch.counterparts import OPTIMIZERS, make_criterion, make_optimizer
 from mpidl.check.pytorch.randomness import FixedRandomness
@@ -39,12 +44,7 @@ from mpidl.check.steps import (
 from mpidl.check.trials import is_plain_step, read_batches
 from mpidl.config import Config
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.torch.device import device_of
-from mpidl.nn.torch.optim import SEED_KEY, read_optimizers
-from mpidl.nn.torch.tensors import channels_second
-from mpidl.nn.torch.tracking.effects import keep_in_eval_mode
 from mpidl.optim import ParameterGroup
-from mpidl.patches.private import BatchNormBase
 from mpidl.step import StepContext, activate
 from mpidl.task import AUTO
 from mpidl.train.assemble import Parts

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.usercode.local import is_installed
 from mpidl.check.script.mirror import detach_path
 from mpidl.check.script.records import TrialEvent, TrialPlan, append_record
 from mpidl.launch.files.access import CHECKPOINT_SUFFIXES, WRITE_FLAGS
-from mpidl.usercode.local import is_installed
 
 # Audit events that change files: the positions of each path and of its directory descriptor
 _Arguments = list[tuple[int, int | None]]

@@ -19,6 +19,8 @@ from pathlib import Path
 import msgspec
 
 import mpidl
+from mpidl.base.environment import COMMIT_STEPS, SAVED, TRIAL, outside_job
+from mpidl.base.log import logger
 from mpidl.check.script.mirror import build_mirror, hide_files, name_family
 from mpidl.check.script.records import (
     AnyRecord,
@@ -29,12 +31,10 @@ from mpidl.check.script.records import (
     TrialPlan,
     read_new_records,
 )
-from mpidl.environment import COMMIT_STEPS, SAVED, TRIAL, outside_job
 from mpidl.errors import ConfigError
 from mpidl.launch.checkpoints import choose_newest, fill_arguments
 from mpidl.launch.ending import REDACTED, read_ending
 from mpidl.launch.files.patterns import find_files
-from mpidl.log import logger
 
 PLACEHOLDER = "{scratch}"
 GRACE_SECONDS = 20.0  # for the other ranks to reach the last step, and for the launcher to exit

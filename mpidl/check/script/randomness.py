@@ -16,12 +16,12 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.adapter.snapshot import codec
+from mpidl.base.patches.replace import NUMPY_SEED, PYTHON_SEED, TORCH_SEED
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import Generators
 from mpidl.check.script.records import RandomPlan
 from mpidl.errors import CheckpointError
-from mpidl.nn.torch.snapshot import codec
-from mpidl.patches.replace import NUMPY_SEED, PYTHON_SEED, TORCH_SEED
-from mpidl.usercode import generators
-from mpidl.usercode.generators import Generators
 
 
 class RandomTransfer:

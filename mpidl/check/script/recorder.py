@@ -22,7 +22,16 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from mpidl.accelerator.checksums import dense_tensor
+from mpidl.adapter.tensors import host_bytes
+from mpidl.base.accelerator.checksums import dense_tensor
+from mpidl.base.patches import private
+from mpidl.base.patches.lengths import known_length
+from mpidl.base.patches.loaders import LoaderBatch, observe_fetches, observe_loaders
+from mpidl.base.patches.private import has_compiled
+from mpidl.base.patches.replace import LOAD_STATE, SAVE_OBJECT
+from mpidl.base.patches.untraced import untraced
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.inspection import loaded
 from mpidl.check.script.guard import WriteGuard, calling_line
 from mpidl.check.script.randomness import RandomTransfer
 from mpidl.check.script.records import (
@@ -45,15 +54,6 @@ from mpidl.check.script.variables import (
 from mpidl.comm.signals import SIGNALS
 from mpidl.launch.steps import count_callers
 from mpidl.launch.verify.fingerprints import numbered_parameters, numbered_state, selection_checksum
-from mpidl.nn.torch.tensors import host_bytes
-from mpidl.patches import private
-from mpidl.patches.lengths import known_length
-from mpidl.patches.loaders import LoaderBatch, observe_fetches, observe_loaders
-from mpidl.patches.private import has_compiled
-from mpidl.patches.replace import LOAD_STATE, SAVE_OBJECT
-from mpidl.patches.untraced import untraced
-from mpidl.usercode import generators
-from mpidl.usercode.inspection import loaded
 
 DRAW_STEPS = 3  # until this step, calls of PyTorch's random functions are observed
 MAX_DRAWS = 64  # that a process records

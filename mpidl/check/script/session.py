@@ -15,6 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from mpidl.base.files import remove_tree
+from mpidl.base.log import logger
 from mpidl.check.findings import CheckReport, CheckResult, CheckRow
 from mpidl.check.script import ranks
 from mpidl.check.script.advice import suggest_callback
@@ -24,8 +26,6 @@ from mpidl.check.script.records import RandomPlan, ScriptStep
 from mpidl.check.script.restarts import check_restart, require_exact
 from mpidl.check.script.tolerance import RunTolerance
 from mpidl.errors import ConfigError, os_words
-from mpidl.files import remove_tree
-from mpidl.log import logger
 
 SEED, RESTART_SEED = 1, 2
 MAX_PROBES = 5  # jobs that find out which files the script can do without

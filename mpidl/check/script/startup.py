@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from mpidl.base.environment import TRIAL
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.patches.imports import after_import
 from mpidl.check.script.guard import WriteGuard
 from mpidl.check.script.records import TrialPlan
-from mpidl.environment import TRIAL
-from mpidl.files.decoding import decode_json
 from mpidl.launch.files.access import observe_native_files
-from mpidl.patches.imports import after_import
 
 
 def enter_trial() -> None:

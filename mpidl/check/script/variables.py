@@ -13,14 +13,14 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.accelerator.checksums import SKETCH, dense_tensor, fold_bits, fold_values
+from mpidl.adapter.snapshot.walk import BOOKKEEPING, REGISTRIES
+from mpidl.adapter.tensors import host_bytes
+from mpidl.base.accelerator.checksums import SKETCH, dense_tensor, fold_bits, fold_values
+from mpidl.base.patches.private import BUFFERS_KEY
+from mpidl.base.usercode import generators, inspection
+from mpidl.base.usercode.inspection import is_a, loaded
+from mpidl.base.usercode.local import is_installed
 from mpidl.check.script.records import Digests, ValueDigest, ValueKind
-from mpidl.nn.torch.snapshot.walk import BOOKKEEPING, REGISTRIES
-from mpidl.nn.torch.tensors import host_bytes
-from mpidl.patches.private import BUFFERS_KEY
-from mpidl.usercode import generators, inspection
-from mpidl.usercode.inspection import is_a, loaded
-from mpidl.usercode.local import is_installed
 
 HOST_ELEMENTS = 1 << 16  # a larger tensor is reduced on its device
 MAX_ELEMENTS = 1 << 22  # of all tensors that are neither weights nor buffers

@@ -18,15 +18,15 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files.decoding import decode_tree
+from mpidl.base.usercode.module_call import ModuleCall
+from mpidl.base.usercode.stored_models import StoredModel
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.checkpoint.origin import JobOrigin
+from mpidl.config.privacy import Guarantee
 from mpidl.errors import CheckpointError, SecurityError
-from mpidl.files.decoding import decode_tree
 from mpidl.optim import EMA, RunState
-from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
-from mpidl.usercode.module_call import ModuleCall
-from mpidl.usercode.stored_models import StoredModel
 
 VERSION = 15  # earlier ones: see mpidl.migrations
 SUFFIX = ".h5"

@@ -1,4 +1,4 @@
-"""The stored description of a model's layers; see `mpidl.modeling.handbuilt`."""
+"""The stored description of a model's layers; see `mpidl.assembly.handbuilt`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MAX_LAYERS = 100_000
 
 
 class StoredLayer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One layer. Its values are encoded by `mpidl.modeling.handbuilt.values`.
+    """One layer. Its values are encoded by `mpidl.assembly.handbuilt.values`.
 
     Attributes:
         name: Its name in the model.

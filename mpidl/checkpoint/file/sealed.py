@@ -14,13 +14,13 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from mpidl.base.files import sync
 from mpidl.checkpoint.file.format import PartChecksum
 from mpidl.checkpoint.file.layout import add_meta, compute_checksums, create, cut_blocks
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Snapshot
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
-from mpidl.files import sync
 from mpidl.storage import Protection
 
 

@@ -1,5 +1,5 @@
 """The lock that keeps a second job out of a run directory.
 
-`mpidl.files.lock` implements the lock file with its heartbeat, and `job` takes it for all ranks.
+`mpidl.base.files.lock` implements the lock file with its heartbeat, and `job` takes it for all ranks.
 docs/design/checkpoints.md explains the design.
 """

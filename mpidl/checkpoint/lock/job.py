@@ -9,16 +9,16 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from mpidl.base.files.lock import LockFile, acquire_lock, check_unlocked
+from mpidl.base.files.outages import (
+    retrying,
+)
+from mpidl.base.log import logger
 from mpidl.checkpoint.loops import check_folder_identity, keep_unrestored
 from mpidl.checkpoint.restarts import note_resumable
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.errors import RunLockError
-from mpidl.files.lock import LockFile, acquire_lock, check_unlocked
-from mpidl.files.outages import (
-    retrying,
-)
-from mpidl.log import logger
 
 
 class RunLock:

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array
+from mpidl.base.log import logger
 from mpidl.checkpoint.file.format import AVERAGE, OWN, SHARED, Meta
 from mpidl.checkpoint.snapshot.pieces import (
     ArrayPiece,
@@ -29,7 +30,6 @@ from mpidl.collectives.schedule import block_range, segments
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.errors import NumericsError
-from mpidl.log import logger
 from mpidl.nn import FlatParameters, Model
 from mpidl.nn.specs import Layout, ParameterPart, Slot
 from mpidl.optim import Optimizer, RunState, Stateful

@@ -15,6 +15,8 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
+from mpidl.base.files.outages import retrying
+from mpidl.base.log import current_writer, logger, route_messages
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import (
     SUFFIX,
@@ -44,8 +46,6 @@ from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
 from mpidl.data.admission import DataAccess
 from mpidl.errors import MpidlError
-from mpidl.files.outages import retrying
-from mpidl.log import current_writer, logger, route_messages
 from mpidl.storage import choose_protection, is_sealed, requiring
 
 MIN_BYTES = 64 << 10  # fewer frozen weights stay in the checkpoints

@@ -20,6 +20,9 @@ from pathlib import Path
 
 import numpy as np
 
+from mpidl.base.files import is_own, node_folder, partial_path, remove_tree
+from mpidl.base.files.threads import OptionalThread
+from mpidl.base.log import logger
 from mpidl.checkpoint.file.reader import damaged
 from mpidl.checkpoint.snapshot.pieces import WINDOW, Contents, Snapshot
 from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, find_holders, load_complete
@@ -29,9 +32,6 @@ from mpidl.comm.context import Context
 from mpidl.data.storage.arrays.hash_tree import hash_blocks
 from mpidl.data.storage.locations import Bytes
 from mpidl.errors import CollectiveError, ConfigError
-from mpidl.files import is_own, node_folder, partial_path, remove_tree
-from mpidl.files.threads import OptionalThread
-from mpidl.log import logger
 
 MAGIC = b"mpidlNF2"
 FLAT_HASH_MAGIC = b"mpidlNF1"  # only read: the checksum covers the data, not its blocks' digests

@@ -14,11 +14,11 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.checkpoint.snapshot.pieces import Contents, Snapshot
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError
-from mpidl.log import logger
 
 T = TypeVar("T")
 

@@ -9,15 +9,15 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from statistics import median, median_high
 
+from mpidl.base.files.sharedfs.kinds import LOCAL, MEMORY
+from mpidl.cluster.doctor.finding import Finding
+from mpidl.cluster.doctor.probe import mapped_libraries
+from mpidl.cluster.doctor.site import PAGE
 from mpidl.cluster.probe.facts import ComputeNode, FileSystem, Report
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm import mpi
 from mpidl.comm.vendor import MpiVersion, identify_library
-from mpidl.doctor.finding import Finding
-from mpidl.doctor.probe import mapped_libraries
-from mpidl.doctor.site import PAGE
 from mpidl.errors import PlatformError
-from mpidl.files.sharedfs.kinds import LOCAL, MEMORY
 
 Version = tuple[int, ...]
 

@@ -13,6 +13,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.base.files import sharedfs
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger, route_notes
+from mpidl.base.messages import list_names
+from mpidl.cluster.doctor.finding import Finding
 from mpidl.cluster.environment import check_job_environment
 from mpidl.cluster.jobs import read_reason
 from mpidl.cluster.launching import check_job_launcher
@@ -24,12 +29,7 @@ from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, clock
 from mpidl.cluster.script import Script, render_head, render_launcher
 from mpidl.cluster.shell import write_launch
-from mpidl.doctor.finding import Finding
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
-from mpidl.files import sharedfs
-from mpidl.files.decoding import decode_json
-from mpidl.log import logger, route_notes
-from mpidl.messages import list_names
 
 MODULES = re.compile(r"^\S*(?:mpi|hdf5|cuda|python)\S*$", re.IGNORECASE | re.MULTILINE)
 SHOWN = 12  # modules

@@ -12,11 +12,11 @@ from typing import Literal
 
 import msgspec
 
+from mpidl.base.files import sharedfs
+from mpidl.base.files.sharedfs.kinds import find_kind, mounts
+from mpidl.cluster.doctor.finding import Finding
 from mpidl.cluster.schedulers.base import answer
-from mpidl.doctor.finding import Finding
 from mpidl.errors import ENOTSUPP, PlatformError
-from mpidl.files import sharedfs
-from mpidl.files.sharedfs.kinds import find_kind, mounts
 
 Answer = Literal["yes", "no", "unknown"]
 

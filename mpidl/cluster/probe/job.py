@@ -19,17 +19,17 @@ import msgspec
 import numpy as np
 
 from mpidl.backend.select import find_other_gpus
+from mpidl.base.files import write_file
+from mpidl.cluster.doctor.examine import check_blas, check_gpu, check_kernels, list_pytorch_gpus
+from mpidl.cluster.doctor.probe import GTL, LIBMPI, mapped_libraries
+from mpidl.cluster.doctor.site import check_site
 from mpidl.cluster.probe.advice import find_libraries, find_mpi_library
 from mpidl.cluster.probe.facts import ComputeNode, Interface, Link, Report, look_at_folders
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm.binding import allowed_cores
 from mpidl.comm.context import Context, clock_offset, init
 from mpidl.comm.nodes.tcp import list_fast_devices
-from mpidl.doctor.examine import check_blas, check_gpu, check_kernels, list_pytorch_gpus
-from mpidl.doctor.probe import GTL, LIBMPI, mapped_libraries
-from mpidl.doctor.site import check_site
 from mpidl.errors import PlatformError
-from mpidl.files import write_file
 
 NETWORKS = Path("/sys/class/net")
 INSTALLED = Path("/proc/driver/nvidia/gpus")  # also those that a job may not use

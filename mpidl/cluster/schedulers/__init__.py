@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shutil
 
+from mpidl.base.environment import current_image
+from mpidl.base.registry import Registry
 from mpidl.cluster.schedulers.base import BY_HAND, INSTALL_OUTSIDE, JobRequest, Scheduler
-from mpidl.environment import current_image
 from mpidl.errors import PlatformError
-from mpidl.registry import Registry
 
 SCHEDULERS: Registry[type[Scheduler]] = Registry(
     "batch system",

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.cluster.schedulers.base import (
     AllocationState,
     Gap,
@@ -24,7 +25,6 @@ from mpidl.cluster.schedulers.base import (
     parse_count,
 )
 from mpidl.errors import PlatformError
-from mpidl.files.decoding import decode_json
 
 PHASES: dict[str, Phase] = {
     "RUN": "running",

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from mpidl.base.files.decoding import decode_tree
 from mpidl.cluster.schedulers.base import (
     BY_HAND,
     Gap,
@@ -26,7 +27,6 @@ from mpidl.cluster.schedulers.base import (
     parse_count,
 )
 from mpidl.errors import PlatformError
-from mpidl.files.decoding import decode_tree
 
 PHASES: dict[str, Phase] = {
     "Q": "waiting",

@@ -16,6 +16,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.base.files import write_file
+from mpidl.base.log import logger
 from mpidl.cluster.schedulers.base import (
     NO_ANSWER,
     AllocationState,
@@ -44,8 +46,6 @@ from mpidl.cluster.schedulers.slurm_options import (
     warn_of_variables,
 )
 from mpidl.errors import PlatformError
-from mpidl.files import write_file
-from mpidl.log import logger
 
 PHASES: dict[str, Phase] = {
     "PENDING": "waiting",

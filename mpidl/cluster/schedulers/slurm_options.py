@@ -13,8 +13,8 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 
 GIVEN = "# These options outrank SBATCH_* variables: "
 # The output variables of sbatch, salloc and srun, and of MPI's launchers. Bash uses this too.

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from mpidl.base.environment import GPU_AWARE, outside_job
 from mpidl.comm import mpi
-from mpidl.environment import GPU_AWARE, outside_job
 
 PATIENCE = 60  # timeout of the self-test in seconds
 CUDA = 0  # MPIX_GPU_SUPPORT_CUDA of MPICH and its derivatives

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from mpidl.base.environment import nccl_abort
+from mpidl.base.extras import PIP_INSTALL
+from mpidl.base.log import logger
 from mpidl.comm import mpi, objects
 from mpidl.comm.resources import is_run_active
-from mpidl.environment import nccl_abort
-from mpidl.extras import PIP_INSTALL
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

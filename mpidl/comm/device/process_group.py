@@ -19,13 +19,13 @@ import numpy as np
 import torch
 import torch.distributed as c10d
 
-from mpidl.accelerator.array import TensorArray, tensor_module
-from mpidl.accelerator.gpus import collective_library, device_module
-from mpidl.accelerator.streams import TensorStream
+from mpidl.base.accelerator.array import TensorArray, tensor_module
+from mpidl.base.accelerator.gpus import collective_library, device_module
+from mpidl.base.accelerator.streams import TensorStream
+from mpidl.base.patches import private
 from mpidl.comm import losses, objects
 from mpidl.comm.device import nccl
 from mpidl.comm.polling import sleep_with_progress
-from mpidl.patches import private
 
 NO_TIMEOUT = timedelta(days=365)  # mpidl's watchdog sets the limit, and reports the missing ranks
 LOSS_SECONDS = 30.0  # how long MPI may take to report the rank failure behind a broken connection

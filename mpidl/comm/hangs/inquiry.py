@@ -10,19 +10,19 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from mpidl.base.log import logger
 from mpidl.comm.activity import CREATION, hash_key
 from mpidl.comm.hangs.deadlocks import Replies, find_awaited, find_deadlocked
-from mpidl.comm.hangs.stacks import at_line
-from mpidl.comm.hangs.waits import CallKind, RankWaits, describe_waits
-from mpidl.comm.missing_ranks import (
+from mpidl.comm.hangs.missing_ranks import (
     DEADLOCK_REMEDY,
     SILENT,
     explain_setup,
     format_missing_ranks,
     format_rank_list,
 )
+from mpidl.comm.hangs.stacks import at_line
+from mpidl.comm.hangs.waits import CallKind, RankWaits, describe_waits
 from mpidl.errors import LOST, STOPPED
-from mpidl.log import logger
 
 # Seconds that a call must have waited
 FIRST_INQUIRY = 25.0  # for an inquiry, which is repeated whenever that time has doubled

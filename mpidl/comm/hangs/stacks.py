@@ -19,14 +19,14 @@ _STANDARD_LIBRARY = (f"{PurePath(threading.__file__).parent}/", "<frozen ")
 # Threads that run these functions never make a call for which another rank waits.
 PASSIVE_FUNCTIONS = (
     "mpidl.comm.signals:_keep_holding",
-    "mpidl.comm.watchdog:Watchdog.run",
+    "mpidl.comm.hangs.watchdog:Watchdog.run",
     "mpidl.data.storage.stalls:StallReporter._run",
-    "mpidl.fault.recorder:Recorder._heartbeat",
-    "mpidl.files.lock:LockFile._beat",
+    "mpidl.comm.fault.recorder:Recorder._heartbeat",
+    "mpidl.base.files.lock:LockFile._beat",
     "mpidl.launch.observer:ScriptObserver._watch",
     "mpidl.launch.process.logs:_Tee._follow",
     "mpidl.launch.process.warning:WarningWatch._run",
-    "mpidl.observe.tensorboard:TensorBoardThread.run",
+    "mpidl.report.tensorboard:TensorBoardThread.run",
     "multiprocessing.queues:Queue._feed",
     "tqdm._monitor:TMonitor.run",
 )
@@ -42,7 +42,7 @@ IDLE_FUNCTIONS = (
     "mpidl.torch.backend.work:WorkQueue._sleep",
 )
 JOINING_FUNCTIONS = ("threading:Thread.join", "threading:_shutdown")
-EXIT_FUNCTION = "mpidl.comm.watchdog:_leave"
+EXIT_FUNCTION = "mpidl.comm.hangs.watchdog:_leave"
 
 
 class ThreadState(Enum):

@@ -10,8 +10,8 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
+from mpidl.base.log import logger
 from mpidl.comm.activity import hash_key
-from mpidl.log import logger
 
 HEAD_START = 2.0  # seconds in which rank 0 may find the same fault
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mpidl.environment import CHANNEL, JOB_CERTIFICATE, SECURITY
+from mpidl.base.environment import CHANNEL, JOB_CERTIFICATE, SECURITY
+from mpidl.base.files import read_toml
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.files import read_toml
 
 SCOPES = ("off", "nodes", "all")  # in order of strictness
 _lacks_certificate = False

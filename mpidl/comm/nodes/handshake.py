@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mpidl.base.files import sharedfs
 from mpidl.comm import mpi, phases
 from mpidl.comm.nodes import software
 from mpidl.errors import ConfigError, DataError, MpidlError, as_unicode
-from mpidl.files import sharedfs
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context

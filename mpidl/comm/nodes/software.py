@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import mpidl
-from mpidl.environment import VARIABLES
+from mpidl.base.environment import VARIABLES
+from mpidl.base.usercode.local import is_installed
 from mpidl.errors import PlatformError, as_unicode
-from mpidl.usercode.local import is_installed
 
 PYTORCH, MISSING = "the version of PyTorch", "missing"  # a name and a value of `describe_software`
 _JOB_WIDE = [variable.name for variable in VARIABLES if variable.is_job_wide]

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.comm import losses, objects
-from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

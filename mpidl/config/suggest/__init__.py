@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from mpidl.base.files import write_comment, write_value
 from mpidl.config.suggest.data import suggest_augmentation, suggest_data, suggest_loss, suggest_task
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
 from mpidl.config.suggest.model import suggest_model
@@ -19,7 +20,6 @@ from mpidl.config.suggest.training import (
     suggest_optimizer,
     suggest_training,
 )
-from mpidl.files import write_comment, write_value
 
 
 def write_toml(blocks: Sequence[Block], header: Sequence[str]) -> str:

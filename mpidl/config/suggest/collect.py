@@ -10,6 +10,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.messages import MessageText, Option, Phrase
 from mpidl.config.sections import Split
 from mpidl.config.suggest.facts import FEWEST, Facts
 from mpidl.config.suggest.fields import view_fields
@@ -22,7 +23,6 @@ from mpidl.data.sources.grids.staggering import advise_on_faces
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader, SurveyReader
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import MessageText, Option, Phrase
 from mpidl.options import Place
 from mpidl.task import AUTO, TASKS, TaskConfig
 from mpidl.task.constants import is_uniform

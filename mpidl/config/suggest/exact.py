@@ -10,10 +10,10 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from mpidl.base.messages import list_names
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.config.suggest.refine import are_small_tensors
 from mpidl.config.suggest.training import BETA2, SAMPLES_A_RANK
-from mpidl.messages import list_names
 from mpidl.storage import current_operation
 
 ACTIVATION = "silu"

@@ -15,6 +15,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import step
+from mpidl.adapter.tracking.failures import describe_failure
+from mpidl.base.extras import load_extra
+from mpidl.base.files.outages import (
+    retry_io,
+)
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.allowed import find_code
+from mpidl.base.usercode.code import Code
 from mpidl.data.custom.dropping import mark_dropped, unmarked
 from mpidl.data.custom.names import names_dataset as names_dataset
 from mpidl.data.custom.seeding import (
@@ -32,14 +40,6 @@ from mpidl.data.custom.seeding import (
 )
 from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError, DataError, Reason, with_reason
-from mpidl.extras import load_extra
-from mpidl.files.outages import (
-    retry_io,
-)
-from mpidl.nn.torch.tracking.failures import describe_failure
-from mpidl.usercode import generators
-from mpidl.usercode.allowed import find_code
-from mpidl.usercode.code import Code
 
 Collate = Callable[[list[Any]], Any]
 SampleIndices = Sequence[int] | Indices

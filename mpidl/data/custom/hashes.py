@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.usercode.inspection import attributes_of
+from mpidl.base.usercode.inspection import attributes_of
 
 SampleHash = tuple[str, str]  # two samples are equal if they agree in either hash
 TOLERANCE = 1e-4  # relative change of floating-point data that may be due to rounding

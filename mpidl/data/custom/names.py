@@ -10,9 +10,9 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+from mpidl.base.usercode.code import SUFFIX
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import ConfigError
-from mpidl.usercode.code import SUFFIX
 
 MAX_DIGITS = 15
 

@@ -9,8 +9,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from mpidl.usercode import generators
-from mpidl.usercode.generators import Generators, Seeding
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import Generators, Seeding
 
 Reseed = Callable[[int], None]
 # Streams of seeds, so that a read and a collate call never draw the same numbers

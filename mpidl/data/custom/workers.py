@@ -33,7 +33,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from mpidl.comm.watchdog import await_helper
+from mpidl.comm.hangs.watchdog import await_helper
 from mpidl.data.custom.dataset import IDLE, CustomDataset, user_code_error
 from mpidl.errors import DataError, MpidlError
 

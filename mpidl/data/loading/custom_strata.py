@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError, DataError
-from mpidl.log import logger
 
 
 def find_part_sizes(dataset: CustomDataset, weights: int) -> Indices:

@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import read_label_range
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.log import logger
 
 PROBED_LANES = 64  # one block of each is measured
 PROBED_SAMPLES = 32  # of a block

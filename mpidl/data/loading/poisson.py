@@ -1,6 +1,6 @@
 """Poisson sampling: each step includes each sample independently with equal probability.
 
-Differentially private training requires it (`mpidl.privacy`). Batches have random sizes, with the
+Differentially private training requires it (`mpidl.train.privacy`). Batches have random sizes, with the
 global batch as their mean.
 """
 

@@ -8,13 +8,13 @@ from functools import partial
 from itertools import starmap
 from threading import Event
 
+from mpidl.base.files.threads import OptionalThread
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.staged_copy import cancel_waits_on
-from mpidl.files.threads import OptionalThread
 
 
 def count_read_threads(context: Context | None) -> int:

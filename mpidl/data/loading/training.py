@@ -14,6 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.base.messages import MessageText, SettingName
 from mpidl.comm import launcher
 from mpidl.comm.context import Context, together
 from mpidl.data.loading.drawing import Strata, apportion
@@ -35,7 +36,6 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError, DataError
-from mpidl.messages import MessageText, SettingName
 
 if TYPE_CHECKING:
     from mpidl.data.custom.dataset import CustomDataset

@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import route_messages
 from mpidl.comm.context import Context
 from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.dataset import value_to_array
@@ -31,7 +32,6 @@ from mpidl.data.schema.field import (
     to_storable,
 )
 from mpidl.errors import DataError
-from mpidl.log import route_messages
 from mpidl.nn.specs import has_channels_second
 
 FEATURES, LABEL = "features", "label"  # as `mpidl.fit` names them

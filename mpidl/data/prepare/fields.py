@@ -12,6 +12,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
+from mpidl.base.messages import MessageText, Option, Phrase, list_names
 from mpidl.data.schema.axes import MAP_AXES, channels_of, find_level_axes
 from mpidl.data.schema.field import (
     MAX_CLASSES,
@@ -32,8 +34,6 @@ from mpidl.data.schema.windows import past_name
 from mpidl.data.sources.questions import IMPUTE, or_opener, suggest_option
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from mpidl.log import logger
-from mpidl.messages import MessageText, Option, Phrase, list_names
 
 # A label with more classes must use a tenth of them; otherwise it holds years, postcodes or such
 SPARSE_CLASSES = 1000

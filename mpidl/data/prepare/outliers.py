@@ -15,6 +15,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files import write_value
+from mpidl.base.files.outages import ignoring_all_but_outages
+from mpidl.base.log import logger
 from mpidl.data.schema.decades import MANY_DECADES, count_decades, is_only_round_off
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field, has_overflowed, is_cut
@@ -28,9 +31,6 @@ from mpidl.data.sources.layout.places import SourcePlaces, is_run_name
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import MpidlError
-from mpidl.files import write_value
-from mpidl.files.outages import ignoring_all_but_outages
-from mpidl.log import logger
 
 MAX_SIZE_RATIO = 10
 HUGE = 1e140  # the squares of smaller values cannot overflow a sum in float64

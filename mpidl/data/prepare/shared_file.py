@@ -19,6 +19,8 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.base.files import reading, reserve, sharedfs, sync, writing
+from mpidl.base.files.early_sync import EarlySync
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
@@ -34,8 +36,6 @@ from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.mpi_io import MpiFileWriter
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError
-from mpidl.files import reading, reserve, sharedfs, sync, writing
-from mpidl.files.early_sync import EarlySync
 
 RangeWriter = sharedfs.PageWriter | MpiFileWriter
 Rows = tuple[str, int, NDArray[Any]]  # an HDF5 dataset, the index of the first row, and the values

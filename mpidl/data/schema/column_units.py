@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from mpidl.base.messages import MessageText, Phrase
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.plan_options import SCALED, write_option
 from mpidl.data.schema.unit_spellings import is_same_unit
 from mpidl.errors import DataError
-from mpidl.messages import MessageText, Phrase
 
 MAX_SHOWN = 3  # columns in an error
 Units = Mapping[str, str]  # by column or field

@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import WarningText
 from mpidl.data.schema.description import block_key
 from mpidl.data.schema.grid import (
     MAX_COORDINATE,
@@ -28,7 +29,6 @@ from mpidl.data.schema.grid import (
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.errors import DataError
-from mpidl.log import WarningText
 
 BY_POSITION = "--by-position"
 ALIGNED_AXES = "data.aligned_axes"

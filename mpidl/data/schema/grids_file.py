@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from mpidl.base.files import check_file_size, read_limited, reading, sharedfs, writing
+from mpidl.base.files.decoding import decode_msgpack
+from mpidl.base.files.outages import retrying
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.errors import UNDECODABLE, DataError
-from mpidl.files import check_file_size, read_limited, reading, sharedfs, writing
-from mpidl.files.decoding import decode_msgpack
-from mpidl.files.outages import retrying
 from mpidl.storage import unseal_bytes, write_sealed
 
 if TYPE_CHECKING:

@@ -10,9 +10,15 @@ from __future__ import annotations
 from hashlib import sha256
 from pathlib import Path
 
+from mpidl.base.files import read_limited
+from mpidl.base.files.checksum_file import (
+    CHECKSUM,
+    CONTENT,
+    MAX_BYTES,
+    is_plain_checksum,
+    read_head,
+)
 from mpidl.errors import DataError
-from mpidl.files import read_limited
-from mpidl.files.checksum_file import CHECKSUM, CONTENT, MAX_BYTES, is_plain_checksum, read_head
 from mpidl.storage import MAGIC
 
 

@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
+from mpidl.base.messages import MessageText, Option
 from mpidl.data.schema.axes import is_plane
 from mpidl.data.schema.field import Field, Gaps, Statistics
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.packing import MASKING_ATTRIBUTES, Fill, Marks, find_fill
 from mpidl.errors import DataError
-from mpidl.log import logger
-from mpidl.messages import MessageText, Option
 
 # Sentinel values that programs commonly write for missing data without declaring them
 MARKS = (

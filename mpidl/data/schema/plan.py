@@ -13,8 +13,8 @@ from typing import Annotated, Any, Literal, Protocol, TypeVar
 import msgspec
 from msgspec import Meta
 
+from mpidl.base.log import WarningText
 from mpidl.data.schema.sequences import PackedArray
-from mpidl.log import WarningText
 from mpidl.migrations.reading_plans import UNDECODED_KEY
 
 Role = Literal["feature", "label", "other"]
@@ -146,7 +146,7 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
 
 class OpenerPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The function of --open. Only `mpidl.data.opener.function` may run it.
+    """The function of --open. Only `mpidl.importers.opener.function` may run it.
 
     Attributes:
         name: The value of --open.

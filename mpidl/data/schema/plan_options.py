@@ -10,6 +10,8 @@ from typing import Any, get_args
 
 import msgspec
 
+from mpidl.base.files import read_toml, write_comment, write_value
+from mpidl.base.files.decoding import decode_tree
 from mpidl.data.schema.categories import ANY_CASE, EXACT_CASE
 from mpidl.data.schema.plan import (
     OPEN,
@@ -23,8 +25,6 @@ from mpidl.data.schema.plan import (
     SeriesPlan,
 )
 from mpidl.errors import ConfigError, at_place, nearest
-from mpidl.files import read_toml, write_comment, write_value
-from mpidl.files.decoding import decode_tree
 
 # How each kind of column is used unless its role overrides it
 OUTCOME = {

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import msgspec
 
+from mpidl.base.log import logger
 from mpidl.data.schema.field import Count
 from mpidl.data.schema.manifest import COMMIT, STATE, WORK, Shard
 from mpidl.data.schema.writer_record import load_published, load_writer_record
 from mpidl.errors import MpidlError
-from mpidl.log import logger
 
 _reported: set[Path] = set()  # a command opens its dataset many times
 

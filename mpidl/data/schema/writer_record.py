@@ -8,6 +8,9 @@ from typing import TypeVar
 
 import msgspec
 
+from mpidl.base.files import read_limited, reading, sharedfs
+from mpidl.base.files.decoding import decode_msgpack
+from mpidl.base.files.outages import ignoring_all_but_outages, retrying
 from mpidl.comm import codec
 from mpidl.data.schema.manifest import (
     MAX_MANIFEST_BYTES,
@@ -17,9 +20,6 @@ from mpidl.data.schema.manifest import (
     parse_manifest,
 )
 from mpidl.errors import UNDECODABLE, CollectiveError, DataError, MpidlError
-from mpidl.files import read_limited, reading, sharedfs
-from mpidl.files.decoding import decode_msgpack
-from mpidl.files.outages import ignoring_all_but_outages, retrying
 from mpidl.migrations.stamps import check_version
 from mpidl.storage import unseal_bytes
 from mpidl.storage.signatures import verify_record

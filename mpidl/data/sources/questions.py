@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
+from mpidl.base.messages import MessageText, Option, Phrase, parts_of
 from mpidl.errors import DataError
-from mpidl.messages import MessageText, Option, Phrase, parts_of
 
 RECIPES_PAGE = "docs/reference/recipes.md"
 STACKING = ("stack the dimensions", "columns-of-a-grid")  # arguments of `suggest_opener`

@@ -19,6 +19,9 @@ import numpy as np
 from msgspec import UNSET, structs
 from numpy.typing import NDArray
 
+from mpidl.base.files import meant
+from mpidl.base.messages import list_names
+from mpidl.base.registry import NoOptions
 from mpidl.comm.context import Context
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference, describe_field, is_cut
@@ -30,10 +33,7 @@ from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces
 from mpidl.data.sources.questions import or_opener
 from mpidl.errors import DataError, errno_of, unreadable
-from mpidl.files import meant
-from mpidl.messages import list_names
 from mpidl.options import Section
-from mpidl.registry import NoOptions
 
 T = TypeVar("T")
 SHOWN_FILES = 4

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.log import logger
 from mpidl.collectives.group import Group
 from mpidl.comm import losses, mpi
 from mpidl.comm.context import Context
@@ -23,7 +24,6 @@ from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.shard_checks import verify_shard
 from mpidl.data.storage.staged_copy import NodeCopy, find_copy
 from mpidl.errors import wrap
-from mpidl.log import logger
 
 _WATCH = 0.2  # seconds between checks on a copy that another job fills
 _PATIENCE = 60.0  # seconds without progress after which this job fills the copy too

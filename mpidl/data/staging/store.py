@@ -20,6 +20,8 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from mpidl.base.files import is_own, node_folder, remove_tree, reserve, write_file
+from mpidl.base.files.checksum_file import CHECKSUM
 from mpidl.data.schema.grids_file import GRIDS
 from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, NAME, Manifest, load_manifest
 from mpidl.data.schema.manifest_checksum import check_unchanged
@@ -27,8 +29,6 @@ from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
 from mpidl.data.storage.signed import open_manifest
 from mpidl.data.storage.staged_copy import STATE, CopiedFile, CopyDescription, NodeCopy, copied_name
 from mpidl.errors import DataError, MpidlError, UnreadableError, os_remedy
-from mpidl.files import is_own, node_folder, remove_tree, reserve, write_file
-from mpidl.files.checksum_file import CHECKSUM
 from mpidl.storage import SIGNATURE
 
 

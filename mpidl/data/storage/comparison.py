@@ -7,6 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from mpidl.base.files.outages import retrying
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import (
     NAME,
@@ -19,8 +21,6 @@ from mpidl.data.schema.manifest import (
 from mpidl.data.schema.manifest_checksum import has_changed
 from mpidl.data.storage.verification import matches_manifest
 from mpidl.errors import DataError, SecurityError
-from mpidl.files.outages import retrying
-from mpidl.log import logger
 from mpidl.storage import is_sealed
 
 ListedShard = tuple[Path, Shard]

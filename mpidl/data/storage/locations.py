@@ -10,9 +10,9 @@ from typing import Any, ClassVar, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files import read_error
 from mpidl.errors import DataError, errno_of, unreadable
-from mpidl.extras import load_extra
-from mpidl.files import read_error
 from mpidl.options import SET, NotNegativeNumber, Section
 
 

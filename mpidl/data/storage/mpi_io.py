@@ -12,12 +12,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.environment import WATCHDOG
+from mpidl.base.files.interpreter import find_interpreter
 from mpidl.comm import mpi
 from mpidl.comm.closing import ClosingBarrier
 from mpidl.comm.context import Context
 from mpidl.comm.signals import has_stopped, is_stop
-from mpidl.environment import WATCHDOG
-from mpidl.files.interpreter import find_interpreter
 
 # h5py holds the GIL in these calls, so only another process can keep their deadline.
 _TIMER = """

@@ -11,10 +11,10 @@ from itertools import count
 from threading import Lock
 from weakref import WeakSet
 
-from mpidl.data.storage.shard_file import ShardFile, ShardMemory
-from mpidl.files.outages import (
+from mpidl.base.files.outages import (
     ignoring_outages,
 )
+from mpidl.data.storage.shard_file import ShardFile, ShardMemory
 
 MAX_OPEN_FILES = 8192  # per cache
 MAX_HEAVY_FILES = 256  # if open files hold buffers of HDF5 or of decryption

@@ -21,6 +21,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files import reading, write_file
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.comm import losses
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.polling import sleep_with_progress
@@ -28,9 +31,6 @@ from mpidl.data.schema.field import Count
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.native import read_rows, runs
 from mpidl.errors import DataError
-from mpidl.files import reading, write_file
-from mpidl.files.decoding import decode_json
-from mpidl.log import logger
 
 PIECE = 1 << 18  # bytes
 

@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from mpidl.base.environment import WATCHDOG
+from mpidl.base.log import logger
 from mpidl.comm import mpi
-from mpidl.environment import WATCHDOG
-from mpidl.log import logger
 
 
 class StallReporter:

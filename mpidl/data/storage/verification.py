@@ -9,14 +9,14 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from mpidl.base.files import reading
+from mpidl.base.files.outages import retrying
+from mpidl.base.files.sharedfs import PAGE
 from mpidl.comm import phases
 from mpidl.data.schema.manifest import Manifest, Shard, has_shard_digest
 from mpidl.data.storage.shard_checks import Stamp, find_shard_damage, verify_shard
 from mpidl.data.storage.staged_copy import raise_if_canceled
 from mpidl.errors import DataError, UnreadableError
-from mpidl.files import reading
-from mpidl.files.outages import retrying
-from mpidl.files.sharedfs import PAGE
 
 ENTRY_BYTES = 16  # of each shard in a progress file
 

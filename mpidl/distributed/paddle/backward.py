@@ -9,10 +9,10 @@ from paddle import Tensor
 from paddle.nn import Layer
 from paddle.optimizer import Optimizer
 
+from mpidl.base.patches.paddle import RUN_BACKWARD, optimized_parameters
 from mpidl.collectives import get_group
 from mpidl.comm.context import Context
 from mpidl.distributed.paddle.gradients import PaddleReplica, ReplicaWatch
-from mpidl.patches.paddle import RUN_BACKWARD, optimized_parameters
 
 
 class PaddleBackward:

@@ -12,11 +12,11 @@ import paddle
 from paddle import Tensor
 
 from mpidl.backend import create_ops
+from mpidl.base.patches.paddle import call_after_accumulation
 from mpidl.collectives import Group
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, ParameterSpec
-from mpidl.patches.paddle import call_after_accumulation
 from mpidl.sync import AllReduce, RunInfo, StepScalars
 from mpidl.sync.consistency import is_check_due, require_identical
 

@@ -15,6 +15,12 @@ from paddle import Tensor
 from paddle.amp import GradScaler
 from paddle.nn import Layer
 
+from mpidl.base.patches.paddle import (
+    DATA_PARALLEL,
+    INIT_PARALLEL_ENV,
+    persistent_tensors,
+    reset_cached_rank,
+)
 from mpidl.comm import context as ranks
 from mpidl.comm.context import Context
 from mpidl.distributed.groups import ProcessGroup
@@ -29,12 +35,6 @@ from mpidl.distributed.paddle.gradients import (
 )
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
-from mpidl.patches.paddle import (
-    DATA_PARALLEL,
-    INIT_PARALLEL_ENV,
-    persistent_tensors,
-    reset_cached_rank,
-)
 from mpidl.sync import AllReduce, RunInfo
 
 _INIT_FIRST = "call fleet.init or init_parallel_env earlier, directly after the imports"

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from torch import Tensor
 from torch.nn import Module
 
-from mpidl.patches.private import tensor_version
-from mpidl.pretrained.positions import find_dynamic_start, scaling_by_length
+from mpidl.base.patches.private import tensor_version
+from mpidl.models.pretrained.positions import find_dynamic_start, scaling_by_length
 
 _STANDARD = frozenset(vars(Module()))  # the attributes of every module
 

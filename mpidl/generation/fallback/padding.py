@@ -7,8 +7,8 @@ import sys
 
 from torch.nn import Module
 
-from mpidl.pretrained.model import find_other_layers, unwrap_adapter
-from mpidl.pretrained.positions import find_dynamic_start, find_rotary_switch
+from mpidl.models.pretrained.model import find_other_layers, unwrap_adapter
+from mpidl.models.pretrained.positions import find_dynamic_start, find_rotary_switch
 
 # A short probe shows whether these layers ignore padding. Other types, such as sparse attention
 # over blocks of keys, may depend on it only in long sequences.

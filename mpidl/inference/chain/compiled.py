@@ -10,6 +10,7 @@ from typing import Final, Literal, cast, overload
 import numpy as np
 
 from mpidl import nn
+from mpidl.assembly.units import UnitConverter
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import MpidlError
@@ -17,7 +18,6 @@ from mpidl.inference.chain.description import DenseChain, check_chain_task, desc
 from mpidl.inference.chain.graph import DenseGraph, Matmul, NotDenseError, Scaling
 from mpidl.inference.chain.layers import build_graph, has_live_chain
 from mpidl.inference.derivatives import choose_block
-from mpidl.modeling.units import UnitConverter
 from mpidl.nn.layers.containers import Composite
 from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.nn.storage import WholeStorage

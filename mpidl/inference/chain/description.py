@@ -14,10 +14,10 @@ from typing import Literal, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from mpidl.assembly.inputs import Scale
+from mpidl.assembly.units import UnitConverter
 from mpidl.data.schema.field import is_cut
 from mpidl.inference.chain.graph import DenseGraph, Floats, NotDenseError
-from mpidl.modeling.inputs import Scale
-from mpidl.modeling.units import UnitConverter
 from mpidl.nn.layers.skip_path import SkipArrays
 from mpidl.task import Task
 from mpidl.task.classification import Classification, Multilabel

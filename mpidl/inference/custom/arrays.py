@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.assembly.by_name import read_arrays
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.missing import fill_masked
 from mpidl.errors import MpidlError, ShapeError
-from mpidl.modeling.by_name import read_arrays
 from mpidl.task.spec import FieldSpec, InputSpec, reading_spec
 
 # NumPy cannot read some values, such as ragged lists and tensors on a GPU.

@@ -8,20 +8,20 @@ from pathlib import Path
 import numpy as np
 
 from mpidl.comm.context import together
-from mpidl.data.formats import choose_importers
-from mpidl.data.opener.file import find_results
-from mpidl.data.prepare.matching import fit_to_fields
-from mpidl.data.prepare.recall import Options, open_for_step
 from mpidl.data.schema.field import Field, check_field_units, check_projections, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import TRAINING_DATA
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
-from mpidl.data.sources.grids.aligning import align_with_model
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError
+from mpidl.importers.common.aligning import align_with_model
+from mpidl.importers.formats import choose_importers
+from mpidl.importers.opener.file import find_results
+from mpidl.importers.planning.matching import fit_to_fields
+from mpidl.importers.planning.recall import Options, open_for_step
 from mpidl.inference.inputs.samples import open_as_trained
 from mpidl.task.spec import (
     InputSpec,
@@ -35,7 +35,7 @@ def holds_table(paths: Sequence[Path], trained: StepData, options: Options) -> b
     if results := find_results(paths[0]):
         return results.kind == "DataFrame"
     if is_hdf5(paths[0]) and ("table" in options or (trained.plan or OPEN).files):
-        from mpidl.data.tables.hdf5_table import find_tables
+        from mpidl.importers.tables.hdf5_table import find_tables
 
         return bool(find_tables(paths[0]))
     try:

@@ -10,6 +10,10 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.assembly.custom.batches import BatchSource, select_fields
+from mpidl.assembly.custom.evaluate import EvaluationPlan, evaluate_steps
+from mpidl.assembly.datasets import open_collate
+from mpidl.assembly.history.ranges import RangeWatch
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import open_signed
@@ -28,10 +32,6 @@ from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.inputs.samples import is_dataset
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.custom.batches import BatchSource, select_fields
-from mpidl.modeling.custom.evaluate import EvaluationPlan, evaluate_steps
-from mpidl.modeling.datasets import open_collate
-from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.task import Evaluation
 
 

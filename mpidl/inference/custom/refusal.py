@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.usercode.code import split_name
 from mpidl.errors import ConfigError
 from mpidl.inference.chain.graph import MAX_PARAMETERS
 from mpidl.inference.chain.layers import build_graph
 from mpidl.inference.loaded import LoadedModel
-from mpidl.usercode.code import split_name
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -60,7 +60,7 @@ def custom_step_error(action: str, loaded: LoadedModel, output: Path | None = No
 
 def _find_part(loaded: LoadedModel) -> ExportablePart | None:
     """Return the outermost part for which the printed commands work."""
-    from mpidl.nn.torch.convert.model import convert_with_weights
+    from mpidl.adapter.convert.model import convert_with_weights
 
     # On several ranks, a module may be sharded, so that a pass on one rank would hang.
     if loaded.position.ranks > 1 or loaded.pretrained is not None or not _write_loading(loaded):

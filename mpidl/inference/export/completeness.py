@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 
 INCOMPLETE = "--incomplete"
 _is_accepted = ContextVar("accepts_incomplete_export", default=False)

@@ -11,25 +11,25 @@ from pathlib import Path
 from typing import Any
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.extras import load_extra
+from mpidl.base.files import publish, remove_tree, sync, sync_tree, writing
+from mpidl.base.files.permissions import keep_permissions
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
+from mpidl.base.usercode.stored_models import WEIGHTS, StoredModels, store_models
 from mpidl.comm.context import Context
 from mpidl.data.admission import DataAccess
 from mpidl.data.storage.folder import create_unfinished
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.extras import load_extra
-from mpidl.files import publish, remove_tree, sync, sync_tree, writing
-from mpidl.files.permissions import keep_permissions
 from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.inference.export.formats import AUTO, EXPORTERS, SHARD_MIB, Exporter, FolderLayout
 from mpidl.inference.export.preprocessing import list_outer_parts
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
-from mpidl.messages import list_names
 from mpidl.models.custom import is_in_pytorch
+from mpidl.models.pretrained.folder import CONFIG, LABELS
+from mpidl.models.pretrained.processor import Processor
 from mpidl.models.weights.module import find_submodule
-from mpidl.pretrained.folder import CONFIG, LABELS
-from mpidl.pretrained.processor import Processor
 from mpidl.storage import choose_protection, current_operation
-from mpidl.usercode.stored_models import WEIGHTS, StoredModels, store_models
 
 ADAPTER, ADAPTER_CONFIG = "PEFT adapter", "adapter_config.json"
 # What an earlier export may have left, and `from_pretrained` could prefer to the new files
@@ -122,7 +122,7 @@ class HuggingFaceFolder(Exporter):
         """Write the files of all adapters, and return the tensors that they contain."""
         from peft import get_peft_model_state_dict
 
-        from mpidl.pretrained.model import find_model_kind
+        from mpidl.models.pretrained.model import find_model_kind
 
         options = {"--dtype": self.folder.dtype != AUTO}
         _reject(options | {"--shard-mib": self.folder.shard_mib != SHARD_MIB}, "an adapter")

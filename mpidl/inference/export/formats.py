@@ -7,9 +7,9 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from mpidl.base.files import check_folder
+from mpidl.base.registry import Registry
 from mpidl.errors import ConfigError
-from mpidl.files import check_folder
-from mpidl.registry import Registry
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context

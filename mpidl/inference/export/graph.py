@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from mpidl.extras import load_extra
+from mpidl.base.extras import load_extra
 from mpidl.nn import Layer
 from mpidl.nn.module_interface import HostBatch
 

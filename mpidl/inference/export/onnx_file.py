@@ -9,11 +9,12 @@ from typing import Any
 import numpy as np
 
 import mpidl
+from mpidl.base.extras import load_extra
+from mpidl.base.files import writing
+from mpidl.base.log import logger
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, DataError
-from mpidl.extras import load_extra
-from mpidl.files import writing
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
 from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph, Value
@@ -32,7 +33,6 @@ from mpidl.inference.export.tasks import (
 from mpidl.inference.export.transforms import convert_skip
 from mpidl.inference.export.verify import choose_examples, verify_program
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.storage import write_output
 from mpidl.task import Task

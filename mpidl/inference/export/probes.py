@@ -9,6 +9,9 @@ from pathlib import Path
 
 import numpy as np
 
+from mpidl.adapter.verify.compare import Batch, Probe, count_samples, random_probes, real_probes
+from mpidl.assembly.evaluate import CheckedReader
+from mpidl.base.log import logger
 from mpidl.comm.context import single_rank
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
@@ -16,9 +19,6 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.inference.inputs.entrance import open_new, watch_ranges
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
-from mpidl.modeling.evaluate import CheckedReader
-from mpidl.nn.verify.compare import Batch, Probe, count_samples, random_probes, real_probes
 from mpidl.storage import site_security
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.log_scale import LogScale

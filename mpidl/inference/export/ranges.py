@@ -15,9 +15,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.history.ranges import ColumnRanges, count_table_columns
 from mpidl.data.schema.manifest import NAME
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.history.ranges import ColumnRanges, count_table_columns
 from mpidl.report.stored import RANGES
 from mpidl.storage import choose_protection, is_sealed
 from mpidl.task import InputSpec

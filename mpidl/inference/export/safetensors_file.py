@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError
 from mpidl.inference.custom.refusal import custom_step_error
 from mpidl.inference.export.completeness import refuse_incomplete
@@ -16,7 +17,6 @@ from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.export.preprocessing import describe_preprocessing, list_outer_parts
 from mpidl.inference.export.ranges import read_training_range
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
 from mpidl.models.weights import check_weights, save_tensors
 from mpidl.models.weights.module import find_converted, find_module_source, refresh_module
 from mpidl.models.weights.safetensors import collect_weights
@@ -29,8 +29,8 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
     Raises:
         ConfigError: The module has state that the safetensors file will not contain.
     """
-    from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy
-    from mpidl.nn.verify.attributes import list_causes
+    from mpidl.adapter.tensors import find_aliases, tensor_to_numpy
+    from mpidl.adapter.verify.attributes import list_causes
 
     module = refresh_module(model)
     state, names = module.state_dict(), find_aliases(module)
@@ -51,9 +51,9 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
 
 def _find_lost_state(model: Model, state: dict[str, Any], tensors: dict[str, Any]) -> list[str]:
     """Describe the module state that loading the exported tensors would not restore."""
+    from mpidl.adapter.tensors import from_numpy
+    from mpidl.adapter.verify.attributes import find_differences, take_snapshot
     from mpidl.inference.export.unloaded import construct_empty
-    from mpidl.nn.torch.tensors import from_numpy
-    from mpidl.nn.verify.attributes import find_differences, take_snapshot
 
     lost = [f"the entry {name!r}" for name in state if name not in tensors and name != "_metadata"]
     if find_converted(model) is not None:

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from mpidl.files.weight_index import INDEX
-from mpidl.nn.torch.tensors import host_bytes
+from mpidl.adapter.tensors import host_bytes
+from mpidl.base.files.weight_index import INDEX
 
 WEIGHTS = "model.safetensors"
 _CODES = {

@@ -9,18 +9,18 @@ from typing import Any
 import numpy as np
 import torch
 
+from mpidl.adapter.module import TorchModule
+from mpidl.adapter.tensors import channels_second, to_channels_last
+from mpidl.adapter.verify import watch
+from mpidl.adapter.verify.attributes import list_causes, sandbox
+from mpidl.base.patches.lookup import require_torch, torch_at_least
+from mpidl.base.patches.replace import ONNX_LOG
+from mpidl.base.usercode.code import explain
 from mpidl.errors import ConfigError
 from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.inference.export.graph import ACTIVITY, BATCH, OPSET, OnnxGraph, Shape, Value
 from mpidl.nn.fields import FieldBatch
 from mpidl.nn.module_interface import HostBatch
-from mpidl.nn.torch.module import TorchModule
-from mpidl.nn.torch.tensors import channels_second, to_channels_last
-from mpidl.nn.verify import watch
-from mpidl.nn.verify.attributes import list_causes, sandbox
-from mpidl.patches.lookup import require_torch, torch_at_least
-from mpidl.patches.replace import ONNX_LOG
-from mpidl.usercode.code import explain
 
 SAMPLES = 2
 TRACING = (

@@ -13,11 +13,11 @@ import torch
 from transformers.core_model_loading import revert_weight_conversion
 from transformers.dynamic_module_utils import custom_object_save
 
+from mpidl.base.messages import list_names
 from mpidl.errors import ConfigError
 from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.inference.export.shards import write_shards
 from mpidl.inference.export.unloaded import ParameterReader
-from mpidl.messages import list_names
 
 _BLOCK = re.compile(r".*?\.\d+\.")  # such as "model.layers.3."
 _REMOTE = "transformers_modules."  # the package of remote code

@@ -12,15 +12,15 @@ from torch.nn import Parameter
 from torch.overrides import TorchFunctionMode
 
 from mpidl import checkpoint as ckpt
+from mpidl.adapter.mapped import CASTS, releasing_mapped_pages
+from mpidl.adapter.sharded.pager import function_name
+from mpidl.adapter.tensors import from_numpy
+from mpidl.assembly.frozen import TensorPlace, find_place, load_by_name, locate_tensors
+from mpidl.assembly.python_state import load_python_state
 from mpidl.inference.loaded import LoadedRun, Replicated
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization import quantized
-from mpidl.modeling.frozen import TensorPlace, find_place, load_by_name, locate_tensors
-from mpidl.modeling.python_state import load_python_state
 from mpidl.models.weights.module import find_module_source, refresh_module
-from mpidl.nn.torch.mapped import CASTS, releasing_mapped_pages
-from mpidl.nn.torch.sharded.pager import function_name
-from mpidl.nn.torch.tensors import from_numpy
 from mpidl.task.spec import CUSTOM
 
 T = TypeVar("T")

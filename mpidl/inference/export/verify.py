@@ -9,26 +9,26 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.data.schema.field import Arrays
-from mpidl.errors import ConfigError
-from mpidl.extras import PIP_INSTALL, load_extra
-from mpidl.inference.export.graph import ACTIVITY
-from mpidl.inference.export.probes import list_probes
-from mpidl.inference.export.tasks import RAW, input_name
-from mpidl.log import logger
-from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.samples import to_layer_inputs
-from mpidl.models.weights.module import find_module_source
-from mpidl.nn import Embedding, Model
-from mpidl.nn.frozen import TORCH
-from mpidl.nn.module_interface import HostBatch
-from mpidl.nn.verify.compare import (
+from mpidl.adapter.verify.compare import (
     FLOAT32_TOLERANCE,
     Batch,
     find_mismatch,
 )
+from mpidl.assembly.inputs import Inputs
+from mpidl.assembly.samples import to_layer_inputs
+from mpidl.base.extras import PIP_INSTALL, load_extra
+from mpidl.base.log import logger
+from mpidl.base.usercode.code import explain
+from mpidl.data.schema.field import Arrays
+from mpidl.errors import ConfigError
+from mpidl.inference.export.graph import ACTIVITY
+from mpidl.inference.export.probes import list_probes
+from mpidl.inference.export.tasks import RAW, input_name
+from mpidl.models.weights.module import find_module_source
+from mpidl.nn import Embedding, Model
+from mpidl.nn.frozen import TORCH
+from mpidl.nn.module_interface import HostBatch
 from mpidl.task import Task
-from mpidl.usercode.code import explain
 
 HALF_TOLERANCE = 5e-2  # for a model that computes in 16 bits; the ONNX model uses float32
 FALLBACK = "export the weights to a .safetensors file"

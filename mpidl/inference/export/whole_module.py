@@ -19,6 +19,7 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 from torch.fx import Graph, GraphModule, Proxy
 from torch.fx.proxy import GraphAppendingTracer
 
+from mpidl.adapter.tensors import Arguments
 from mpidl.inference.export.graph import OperatorGraph, Value
 from mpidl.inference.export.tasks import convert_inputs, convert_predictions
 from mpidl.inference.export.transforms import convert_skip
@@ -26,7 +27,6 @@ from mpidl.models.weights.module import find_module_source, refresh_module
 from mpidl.nn import Model
 from mpidl.nn.layer import Shape
 from mpidl.nn.specs import has_channels_second
-from mpidl.nn.torch.tensors import Arguments
 from mpidl.task import Task
 from mpidl.task.columns import describe_columns
 from mpidl.task.custom_loss import CustomLossTask

@@ -7,10 +7,10 @@ from functools import cache
 
 import numpy as np
 
+from mpidl.assembly.by_name import gather_fields
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.sources.source import Source
-from mpidl.modeling.by_name import gather_fields
 from mpidl.task import FieldSpec, InputSpec, Task
 
 

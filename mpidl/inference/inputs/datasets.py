@@ -9,6 +9,9 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
+from mpidl.assembly.datasets import check_length, describe_for, open_reader, open_split
+from mpidl.assembly.evaluate import CheckedReader
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.data import DataConfig, Split
@@ -19,9 +22,6 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.grid import FieldGrid
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns, make_ids
-from mpidl.log import logger
-from mpidl.modeling.datasets import check_length, describe_for, open_reader, open_split
-from mpidl.modeling.evaluate import CheckedReader
 from mpidl.task import Task
 
 

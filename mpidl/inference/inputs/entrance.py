@@ -1,6 +1,6 @@
 """Opens new files and named values for a trained model. Every command and method uses `open_new`.
 
-Arrays without names pass through `mpidl.modeling.by_name.read_arrays` instead.
+Arrays without names pass through `mpidl.assembly.by_name.read_arrays` instead.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from mpidl.assembly.history.ranges import ColumnRanges, RangeWatch
+from mpidl.base.log import WarningText, logger
 from mpidl.comm.context import Context, single_rank, together
 from mpidl.config.load import guard_code
-from mpidl.data.opener.calling import opening_files
-from mpidl.data.opener.file import find_results
-from mpidl.data.opener.function import NO_OPENER, Opener, OpenerChoice
 from mpidl.data.schema.plan import OpenerPlan
 from mpidl.data.sources.source import Source
+from mpidl.importers.opener.calling import opening_files
+from mpidl.importers.opener.file import find_results
+from mpidl.importers.opener.function import NO_OPENER, Opener, OpenerChoice
 from mpidl.inference.custom.as_trained import holds_table, open_step_arrays, open_table
 from mpidl.inference.inputs.samples import (
     RawSamples,
@@ -28,8 +30,6 @@ from mpidl.inference.inputs.samples import (
     open_samples,
 )
 from mpidl.inference.predict import Predictor
-from mpidl.log import WarningText, logger
-from mpidl.modeling.history.ranges import ColumnRanges, RangeWatch
 from mpidl.report.stored import RANGES
 from mpidl.storage import SealFor, current_operation
 from mpidl.task import TASKS, InputSpec, Task

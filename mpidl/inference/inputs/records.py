@@ -25,11 +25,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
-from mpidl.data.formats.tabular import CsvImporter
-from mpidl.data.records.files import RECORD_OPTIONS, RecordFiles, split_names
-from mpidl.data.records.record import CORRECT, FileRecord, count_bytes
-from mpidl.data.records.template import (
+from mpidl.data.schema.plan import OPEN
+from mpidl.data.sources.source import LABEL_NAMES
+from mpidl.errors import ConfigError, DataError
+from mpidl.importers.formats.tabular import CsvImporter
+from mpidl.importers.records.files import RECORD_OPTIONS, RecordFiles, split_names
+from mpidl.importers.records.record import CORRECT, FileRecord, count_bytes
+from mpidl.importers.records.template import (
     INPUTS,
     RecordTemplate,
     describe_ignored,
@@ -37,11 +41,7 @@ from mpidl.data.records.template import (
     has_field,
     look_up,
 )
-from mpidl.data.schema.plan import OPEN
-from mpidl.data.sources.source import LABEL_NAMES
-from mpidl.errors import ConfigError, DataError
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
 from mpidl.options import Place
 from mpidl.storage import current_operation
 

@@ -13,11 +13,12 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.assembly.evaluate import CheckedReader
+from mpidl.base.files import reading
+from mpidl.base.messages import MessageText, Option
 from mpidl.comm.context import Context, single_rank, together
 from mpidl.data.admission import open_signed
 from mpidl.data.aligned import align_manifest, align_reader
-from mpidl.data.opener.file import find_results
-from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.prepare.written_source import describe_grids
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.column_units import check_units, list_units
@@ -29,11 +30,8 @@ from mpidl.data.schema.manifest import load_manifest, new_manifest, require_dens
 from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
-from mpidl.data.sources.grids.aligning import align_with_model, check_planned_step
-from mpidl.data.sources.labels import respell_classes
 from mpidl.data.sources.questions import suggest_opener
 from mpidl.data.sources.selection import order_columns
-from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.reader import Reader
 from mpidl.data.volumes import (
@@ -46,13 +44,15 @@ from mpidl.data.volumes import (
     with_shapes,
 )
 from mpidl.errors import DataError, MpidlError, Reason, with_reason
-from mpidl.files import reading
+from mpidl.importers.common.aligning import align_with_model, check_planned_step
+from mpidl.importers.common.labels import respell_classes
+from mpidl.importers.common.series.windows import Windows, cut_series
+from mpidl.importers.opener.file import find_results
+from mpidl.importers.planning.recall import open_as_planned
 from mpidl.inference.inputs.columns import list_unread_targets, regroup_columns
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.predict import Predictor
-from mpidl.messages import MessageText, Option
 from mpidl.migrations.recovery.axis_order import settle_axis_order
-from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn.losses.base import squeeze
 from mpidl.storage import content_sha256
 from mpidl.task import FieldSpec, InputSpec, Task

@@ -14,6 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.evaluate import OnBatch, pass_size
+from mpidl.assembly.history.ranges import RangeWatch
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import MpidlError
 from mpidl.inference.inputs.datasets import DatasetSamples
@@ -34,8 +36,6 @@ from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.grids import OutputGrids
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.variables import Variables, has_variables
-from mpidl.modeling.evaluate import OnBatch, pass_size
-from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.nn import Loss
 
 CHUNK_BYTES = 16 << 20  # limit on the inputs and outputs of a chunk with several batches

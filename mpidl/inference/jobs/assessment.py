@@ -8,6 +8,16 @@ from pathlib import Path
 
 import msgspec
 
+from mpidl.assembly.baselines.evidence import ModelErrors, PairedTest
+from mpidl.assembly.baselines.fitting import FittedBaselines
+from mpidl.assembly.baselines.scoring import BaselineScorer, share_timeline
+from mpidl.assembly.baselines.timeline import (
+    NO_TIMELINE,
+    SampleTimeline,
+    count_steps_ahead,
+    read_timeline,
+)
+from mpidl.base.log import logger
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import NAME
@@ -16,17 +26,7 @@ from mpidl.errors import DataError, MpidlError
 from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
-from mpidl.modeling.baselines.evidence import ModelErrors, PairedTest
-from mpidl.modeling.baselines.fitting import FittedBaselines
-from mpidl.modeling.baselines.scoring import BaselineScorer, share_timeline
-from mpidl.modeling.baselines.timeline import (
-    NO_TIMELINE,
-    SampleTimeline,
-    count_steps_ahead,
-    read_timeline,
-)
-from mpidl.observe.chart import Pictures
+from mpidl.report.chart import Pictures
 from mpidl.report.comparison import BaselineComparison, choose_metric
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper

@@ -12,20 +12,17 @@ from typing import Any, cast
 
 from msgspec import structs
 
+from mpidl.assembly.prediction import describe_output_units
+from mpidl.base.files import reading
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
-from mpidl.data.formats.hdf5_samples import SUFFIXES
-from mpidl.data.formats.stored import describe_stored
-from mpidl.data.opener.file import find_results
-from mpidl.data.opener.function import OpenerChoice
-from mpidl.data.prepare.recall import open_plainly, with_other_arrays
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.manifest import STATE, load_manifest
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.sources.grids.aligning import align_others
 from mpidl.data.sources.layout.origins import describe_origins, list_moving_coordinates
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import (
@@ -37,7 +34,12 @@ from mpidl.data.storage.described.origins_file import (
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, MpidlError, Reason, find_reason
-from mpidl.files import reading
+from mpidl.importers.common.aligning import align_others
+from mpidl.importers.formats.stored import describe_stored
+from mpidl.importers.hdf5.samples import SUFFIXES
+from mpidl.importers.opener.file import find_results
+from mpidl.importers.opener.function import OpenerChoice
+from mpidl.importers.planning.recall import open_plainly, with_other_arrays
 from mpidl.inference.custom.as_trained import holds_table, recall_array_options
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.entrance import open_new
@@ -55,9 +57,7 @@ from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
 from mpidl.migrations.recovery.inputs import find_training_table
-from mpidl.modeling.prediction import describe_output_units
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
 from mpidl.task.spec import StepData
@@ -457,7 +457,7 @@ def _holds_arrays(
     paths: Sequence[Path], options: Mapping[str, Any], plan: ReadingPlan | None
 ) -> bool:
     """Return whether files are in one of the importers' formats that has no records."""
-    from mpidl.data.records.record import record_kind
+    from mpidl.importers.records.record import record_kind
 
     first = paths[0]
     if find_results(first):

@@ -13,15 +13,9 @@ from typing import Any
 
 import msgspec
 
-from mpidl.comm.context import Context
-from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
-from mpidl.comm.objects import largest
-from mpidl.comm.signals import StopRequest
-from mpidl.data.formats import choose_importers, open_tables
-from mpidl.data.opener.calling import OpeningStoppedError
-from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
-from mpidl.files import check_folder, partial_path, refuse_existing, writing
-from mpidl.files.outages import (
+from mpidl.assembly.history.ranges import count_table_columns
+from mpidl.base.files import check_folder, partial_path, refuse_existing, writing
+from mpidl.base.files.outages import (
     BRIEF_SECONDS,
     SAME_OUTAGE_SECONDS,
     Backoff,
@@ -29,6 +23,14 @@ from mpidl.files.outages import (
     retry_io,
     running_job,
 )
+from mpidl.base.log import logger
+from mpidl.comm.context import Context
+from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
+from mpidl.comm.objects import largest
+from mpidl.comm.signals import StopRequest
+from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
+from mpidl.importers.formats import choose_importers, open_tables
+from mpidl.importers.opener.calling import OpeningStoppedError
 from mpidl.inference.inputs.datasets import DataChoice
 from mpidl.inference.inputs.entrance import ModelOpener, watch_ranges
 from mpidl.inference.inputs.samples import as_trained, is_dataset
@@ -57,9 +59,7 @@ from mpidl.inference.results.output import (
 from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.sources import SourceColumns
 from mpidl.inference.results.store import PredictionFile, remove_partial
-from mpidl.log import logger
-from mpidl.modeling.history.ranges import count_table_columns
-from mpidl.pretrained.preview import TokenCounts
+from mpidl.models.pretrained.preview import TokenCounts
 from mpidl.storage import SealFor, choose_protection, write_output
 from mpidl.task import Evaluation
 from mpidl.task.columns import list_columns, name_predicted_values

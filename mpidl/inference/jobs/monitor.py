@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from mpidl.base.files import remove_tree
+from mpidl.base.files.outages import retrying
 from mpidl.comm import phases
 from mpidl.comm.context import Context
+from mpidl.comm.fault.flight import FOLDER, batch_folder, prune_jobs
+from mpidl.comm.fault.limits import start_watchdog
+from mpidl.comm.fault.recorder import Recorder, open_recorder
 from mpidl.errors import ConfigError, DataError, SecurityError, outage_code
-from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
-from mpidl.fault.limits import start_watchdog
-from mpidl.fault.recorder import Recorder, open_recorder
-from mpidl.files import remove_tree
-from mpidl.files.outages import retrying
 
 
 class JobMonitor:

@@ -11,15 +11,16 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.data.records.files import RecordFiles
-from mpidl.data.records.template import show_content
+from mpidl.base.files.decoding import decode_msgpack
+from mpidl.base.log import logger
 from mpidl.errors import MpidlError
-from mpidl.files.decoding import decode_msgpack
 from mpidl.generation.completion import Completion, PromptRequest, RunningCompletions, TextGenerator
 from mpidl.generation.decoder import ROWS, CacheKind
 from mpidl.generation.engine import BatchingEngine
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.text import Coder
+from mpidl.importers.records.files import RecordFiles
+from mpidl.importers.records.template import show_content
 from mpidl.inference.inputs.records import RecordMapping
 from mpidl.inference.jobs.chunks import ChunkLimits
 from mpidl.inference.jobs.records import Ready, RecordInput, RecordWork
@@ -27,9 +28,8 @@ from mpidl.inference.jobs.work import FATAL, PROBED, ChunkStream, Computed, Fail
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.layout import LENGTHS
-from mpidl.log import logger
-from mpidl.pretrained.preview import TokenCounts, describe_example
-from mpidl.pretrained.processor import read_messages
+from mpidl.models.pretrained.preview import TokenCounts, describe_example
+from mpidl.models.pretrained.processor import read_messages
 
 _TEXTS = ("prompt", "text", "finish_reason")
 _BATCHES = 4  # per chunk

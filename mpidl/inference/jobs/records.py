@@ -17,12 +17,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import create_ops
-from mpidl.data.records.files import RecordFiles
-from mpidl.data.records.record import FileRecord, count_bytes, encode_id
-from mpidl.data.records.template import RecordTemplate, show_content
+from mpidl.base.messages import list_names
 from mpidl.data.schema.grid_comparison import BY_POSITION
-from mpidl.data.sources.image_decoding import ImageReader
 from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.importers.common.image_decoding import ImageReader
+from mpidl.importers.records.files import RecordFiles
+from mpidl.importers.records.record import FileRecord, count_bytes, encode_id
+from mpidl.importers.records.template import RecordTemplate, show_content
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.inference.inputs.records import IMAGE, LABEL, RecordMapping, read_row
 from mpidl.inference.jobs.chunks import FEW_RECORDS, ChunkLimits, cut_chunks
@@ -32,9 +33,13 @@ from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
-from mpidl.messages import list_names
+from mpidl.models.pretrained.preview import (
+    TokenCounts,
+    describe_classes,
+    describe_example,
+    match_classes,
+)
 from mpidl.nn import CrossEntropy
-from mpidl.pretrained.preview import TokenCounts, describe_classes, describe_example, match_classes
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec
 from mpidl.task.classification import Classification
 

@@ -22,11 +22,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files.threads import OptionalThread
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import DataError, outage_code
-from mpidl.files.threads import OptionalThread
 from mpidl.inference.jobs.counter import ChunkCounter
 from mpidl.inference.jobs.team import TileTeam
 from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, assemble_chunk

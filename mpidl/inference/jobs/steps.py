@@ -10,6 +10,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.build import step_layer
+from mpidl.assembly.custom.evaluate import EvaluationPlan, LocalEvaluation
+from mpidl.assembly.history.ranges import RangeWatch
 from mpidl.data.custom.dropping import unmarked
 from mpidl.data.custom.hashes import digest_batch
 from mpidl.errors import MpidlError
@@ -28,10 +32,6 @@ from mpidl.inference.results.grids import OutputGrids
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.runner import VALUE
-from mpidl.modeling.custom.batches import BatchSource
-from mpidl.modeling.custom.build import step_layer
-from mpidl.modeling.custom.evaluate import EvaluationPlan, LocalEvaluation
-from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.task import Evaluation
 
 Digests = dict[range, bytes]

@@ -10,7 +10,7 @@ import numpy as np
 
 from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.data.prepare.growing.transfer import receive_typed, send_typed
+from mpidl.data.writing.transfer import receive_typed, send_typed
 
 Message = dict[str, np.ndarray]
 TileFunction = Callable[[Message], Message]

@@ -14,6 +14,7 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.evaluate import preserving_key
 from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.data.schema.field import Shape
@@ -27,7 +28,6 @@ from mpidl.inference.outputs import Output, Passed, compute
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results import spilled
 from mpidl.inference.results.layout import LENGTHS, SIZES
-from mpidl.modeling.evaluate import preserving_key
 from mpidl.nn import Loss
 from mpidl.nn.layers.tiled import Tiled, TileMap, cut_axis, measure_margins
 from mpidl.task import Task

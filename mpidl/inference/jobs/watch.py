@@ -16,6 +16,12 @@ from typing import Literal
 
 import msgspec
 
+from mpidl.base.files import partial_path, reading, sharedfs, writing
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.files.outages import (
+    ignoring_outages,
+)
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.data.storage.hdf5 import has_writer
@@ -29,14 +35,8 @@ from mpidl.errors import (
     as_unicode,
     outage_code,
 )
-from mpidl.files import partial_path, reading, sharedfs, writing
-from mpidl.files.decoding import decode_json
-from mpidl.files.outages import (
-    ignoring_outages,
-)
 from mpidl.inference.jobs.job import PredictionJob, PredictionResult, hdf5_beside
 from mpidl.inference.results.store import OtherPrediction, remove_partial
-from mpidl.log import logger
 
 STOP = "STOP"  # a file of this name ends the watch
 REPORT = "predictions.jsonl"

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 import mpidl
+from mpidl.assembly.history.ranges import RangeWatch
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.grid import FieldGrid
@@ -32,8 +33,7 @@ from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import LENGTHS, SIZES, Notes, PredictionLayout
-from mpidl.modeling.history.ranges import RangeWatch
-from mpidl.pretrained.preview import TokenCounts
+from mpidl.models.pretrained.preview import TokenCounts
 from mpidl.task import Evaluation
 
 CHUNKS = 64  # target number of chunks, so that ranks of different speed finish together

@@ -14,6 +14,8 @@ import msgspec
 import numpy as np
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.python_state import python_state_of
+from mpidl.base.log import route_messages
 from mpidl.checkpoint.file.format import EXTERNAL, ExternalFile
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
@@ -28,8 +30,6 @@ from mpidl.inference.jobs.job import PredictionJob
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization.fold import fold
 from mpidl.inference.quantization.quantized import matrices, prune, quantize_buffers
-from mpidl.log import route_messages
-from mpidl.modeling.python_state import python_state_of
 from mpidl.models.custom import is_in_pytorch
 from mpidl.task import Evaluation
 

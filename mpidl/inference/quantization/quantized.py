@@ -19,6 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.frozen import has_same_external, load_by_name, locate_external
+from mpidl.assembly.python_state import load_python_state
 from mpidl.backend import Array
 from mpidl.backend.contract.int8 import MAX_INPUTS, Int8Weights, pack_int8, quantize_columns
 from mpidl.checkpoint.file.format import EXTERNAL
@@ -30,8 +32,6 @@ from mpidl.inference.quantization.fold import (
     multiplies_int8,
     use_int8,
 )
-from mpidl.modeling.frozen import has_same_external, load_by_name, locate_external
-from mpidl.modeling.python_state import load_python_state
 from mpidl.nn import Conv1D, Conv2D, Conv3D, Dense, Layer, Model, SelfAttention
 from mpidl.nn.frozen import TORCH
 

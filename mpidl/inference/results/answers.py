@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from mpidl.files import reading, writing
+from mpidl.base.files import reading, writing
 from mpidl.inference.results import journal
 from mpidl.launch.supervisor.notes import note_chunk
 

@@ -9,11 +9,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files import partial_path, sharedfs
+from mpidl.base.files.outages import ignoring_all_but_outages
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
-from mpidl.files import partial_path, sharedfs
-from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.inference.results.output import ABOUT
 from mpidl.inference.results.store import BOUNDS
 

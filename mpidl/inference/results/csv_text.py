@@ -10,8 +10,8 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
-from mpidl.data.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
-from mpidl.log import logger
+from mpidl.base.log import logger
+from mpidl.importers.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
 
 # Spreadsheets evaluate cells that start with these characters as formulas ...
 _FORMULA = "^[=+@\t\r-]"

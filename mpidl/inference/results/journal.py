@@ -1,6 +1,6 @@
 """Per-rank journals of the chunks that have been written to a shared prediction file.
 
-Hosts must not update the same page of a file (`mpidl.files.sharedfs`). A rank therefore writes only
+Hosts must not update the same page of a file (`mpidl.base.files.sharedfs`). A rank therefore writes only
 whole pages of the prediction file, and appends the remaining bytes and its checksums to its own
 journal.
 """
@@ -16,12 +16,12 @@ from pathlib import Path
 import msgspec
 
 import mpidl
+from mpidl.base.files import sharedfs, sync
+from mpidl.base.files.decoding import decode_msgpack
 from mpidl.comm import phases
 from mpidl.errors import UNDECODABLE, DataError
-from mpidl.files import sharedfs, sync
-from mpidl.files.decoding import decode_msgpack
 from mpidl.migrations.opening import refuse
-from mpidl.pretrained.preview import TokenCounts
+from mpidl.models.pretrained.preview import TokenCounts
 
 JOURNAL_VERSION = 1  # also of a journal without a header
 _FRAME = struct.Struct("<QI")  # size and CRC-32 of an entry

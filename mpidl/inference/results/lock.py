@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from mpidl.base.files import writing
+from mpidl.base.files.lock import LockFile, acquire_lock
 from mpidl.comm.context import Context
 from mpidl.errors import DataError, RunLockError
-from mpidl.files import writing
-from mpidl.files.lock import LockFile, acquire_lock
 
 
 @contextmanager

@@ -10,10 +10,17 @@ from typing import IO, Any
 
 import numpy as np
 
+from mpidl.base.files import (
+    check_folder,
+    partial_path,
+    prepare_partial,
+    publish,
+    publish_new,
+    writing,
+)
 from mpidl.comm import phases
 from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError
-from mpidl.files import check_folder, partial_path, prepare_partial, publish, publish_new, writing
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.inference.results.layout import LENGTHS, OFFSETS, SIZES, PredictionLayout, split_ragged
 from mpidl.storage import SealFor, choose_protection, write_stream

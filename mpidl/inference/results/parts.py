@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 from typing import IO
 
+from mpidl.base.files import reading, remove_tree, sync
 from mpidl.errors import DataError
-from mpidl.files import reading, remove_tree, sync
 
 Place = tuple[int, int, int]  # rank, offset and size in bytes
 

@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files import writing
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
-from mpidl.files import writing
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.results.output import ABOUT
 from mpidl.inference.results.store import SUMS, PredictionFile

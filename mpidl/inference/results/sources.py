@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.extras import load_extra
 from mpidl.comm import phases
 from mpidl.data.schema.description import GREGORIAN, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.field import Reference, plain_name
@@ -26,7 +27,6 @@ from mpidl.data.sources.layout.dates import EPOCH, advance_times
 from mpidl.data.sources.layout.places import MovingCoordinate
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.scales import NO_VARIABLE
-from mpidl.extras import load_extra
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.inference.results.grids import STEP, OutputGrids
 from mpidl.task import Task

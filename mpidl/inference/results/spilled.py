@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files import writing
 from mpidl.comm import phases
-from mpidl.files import writing
 
 BLOCK_BYTES = 8 << 20  # smaller outputs stay in memory
 JOINED_BLOCKS = 4  # limit on the boxes that are joined before they are written

@@ -24,6 +24,21 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files import (
+    partial_path,
+    reading,
+    reserve,
+    sharedfs,
+    sync,
+    write_atomically,
+    writing,
+)
+from mpidl.base.files.decoding import decode_msgpack
+from mpidl.base.files.outages import (
+    ignoring_outages,
+    retry_io,
+)
+from mpidl.base.log import logger
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
@@ -36,12 +51,6 @@ from mpidl.errors import (
     find_errno,
     is_access_failure,
 )
-from mpidl.files import partial_path, reading, reserve, sharedfs, sync, write_atomically, writing
-from mpidl.files.decoding import decode_msgpack
-from mpidl.files.outages import (
-    ignoring_outages,
-    retry_io,
-)
 from mpidl.inference.results import journal
 from mpidl.inference.results.answers import AnswerFiles, KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
@@ -50,7 +59,6 @@ from mpidl.inference.results.output import ABOUT, NETCDF, publish_result
 from mpidl.inference.results.parts import PartFiles, Place
 from mpidl.inference.results.spilled import BLOCK_BYTES, SpilledArray
 from mpidl.launch.supervisor.notes import note_chunk
-from mpidl.log import logger
 from mpidl.migrations.predictions import lacks_row_checksums
 
 Columns = Mapping[str, NDArray[Any] | SpilledArray]

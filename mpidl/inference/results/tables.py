@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
-from mpidl.data.tables.arrays import to_arrow, to_numpy, to_texts
+from mpidl.importers.tables.arrays import to_arrow, to_numpy, to_texts
 from mpidl.inference.results.csv_text import CsvCells
 
 Block = Mapping[str, Any]

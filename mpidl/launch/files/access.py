@@ -11,8 +11,14 @@ from functools import wraps
 from types import ModuleType
 from typing import Any
 
-from mpidl.patches.imports import after_import
-from mpidl.patches.replace import JIT_SAVE, OPEN_HDF5, WRITE_TENSORS, ZIP_WRITER, AttributePatch
+from mpidl.base.patches.imports import after_import
+from mpidl.base.patches.replace import (
+    JIT_SAVE,
+    OPEN_HDF5,
+    WRITE_TENSORS,
+    ZIP_WRITER,
+    AttributePatch,
+)
 
 CHECKPOINT_SUFFIXES = {
     *(".pt", ".pth", ".ckpt", ".tar", ".safetensors", ".distcp"),

@@ -8,7 +8,7 @@ import zipfile
 from contextlib import suppress
 from pathlib import Path
 
-from mpidl.files import sharedfs
+from mpidl.base.files import sharedfs
 
 MAX_INDEX_BYTES = 64 << 20  # of the pickle in an archive, which holds names but no tensor data
 _WEIGHT_NAMES = re.compile(rb"_metadata|_parameters|weight(?!_)")

@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from itertools import takewhile
 from pathlib import Path
 
-from mpidl.files import sharedfs
+from mpidl.base.files import sharedfs
 
 _ESCAPED = re.compile(r"\[([*?[])\]")  # by `glob.escape`
 Files = dict[str, tuple[int, int]]  # the modification time and size of each path

@@ -12,9 +12,9 @@ from typing import Literal
 
 import msgspec
 
+from mpidl.base.files import remove_tree, sharedfs
+from mpidl.base.files.decoding import decode_tree
 from mpidl.errors import UNDECODABLE
-from mpidl.files import remove_tree, sharedfs
-from mpidl.files.decoding import decode_tree
 from mpidl.migrations.stamps import add_version, check_version
 
 FOLDER = "file-events"

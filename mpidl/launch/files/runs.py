@@ -21,10 +21,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.base.files import sharedfs
+from mpidl.base.files.lock import LockFile, acquire_lock, check_unlocked
+from mpidl.base.files.masking import hide_secrets
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, RunLockError
-from mpidl.files import sharedfs
-from mpidl.files.lock import LockFile, acquire_lock, check_unlocked
-from mpidl.files.masking import hide_secrets
 from mpidl.launch import identity
 from mpidl.launch.files.contents import holds_optimizer
 from mpidl.launch.files.patterns import (
@@ -37,7 +38,6 @@ from mpidl.launch.files.patterns import (
 )
 from mpidl.launch.identity import RunCommand, RunRecord, SavedFile, hash_name
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
-from mpidl.log import logger
 
 _NO_FILE = "", "none", "null", "false"  # values of a resume option that name no checkpoint
 

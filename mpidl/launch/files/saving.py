@@ -15,11 +15,11 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
+from mpidl.base.files import remove_tree, sharedfs, sync
+from mpidl.base.files.permissions import copy_permissions, read_permissions
+from mpidl.base.log import logger
 from mpidl.errors import outage_code
-from mpidl.files import remove_tree, sharedfs, sync
-from mpidl.files.permissions import copy_permissions, read_permissions
 from mpidl.launch.files.record import SCRATCH_PREFIX
-from mpidl.log import logger
 
 MARKERS = ".saving"  # in the run directory; has a file for each save in progress
 SAVE_SECONDS = 600.0  # that the end of a job waits for such a save

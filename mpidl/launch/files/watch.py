@@ -13,7 +13,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from mpidl.environment import SAFE_SAVE, TRIAL
+from mpidl.base.environment import SAFE_SAVE, TRIAL
+from mpidl.base.patches.imports import after_import
+from mpidl.base.patches.replace import FILE_TESTS, READ_TENSORS, TORCH_SAVES, AttributePatch
+from mpidl.base.patches.untraced import untraced
 from mpidl.errors import ConfigError
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files import access, saving
@@ -22,9 +25,6 @@ from mpidl.launch.files.record import SCRATCH_PREFIX, FileEvent, append_event
 from mpidl.launch.files.resuming import SelfResumption
 from mpidl.launch.observer import ScriptObserver
 from mpidl.launch.settings import ScriptLaunch
-from mpidl.patches.imports import after_import
-from mpidl.patches.replace import FILE_TESTS, READ_TENSORS, TORCH_SAVES, AttributePatch
-from mpidl.patches.untraced import untraced
 
 # Audit events, and the positions of their paths
 _EVENTS = {
@@ -37,7 +37,7 @@ _EVENTS = {
     "os.symlink": (1,),
 }
 _SUFFIXES = (*access.CHECKPOINT_SUFFIXES, ".keras", ".pdparams", ".msgpack", ".joblib")
-_LAUNCHER = "mpidl.launch.rank", "mpidl.launch.files", "mpidl.launch.verify", "mpidl.patches"
+_LAUNCHER = "mpidl.launch.rank", "mpidl.launch.files", "mpidl.launch.verify", "mpidl.base.patches"
 
 
 def _is_called_by_mpidl() -> bool:
@@ -122,7 +122,7 @@ class FileWatch:
         patch.replace_permanently(observed)
 
     def _wrap_save(self, torch: ModuleType) -> None:
-        from mpidl.patches import private  # imports PyTorch
+        from mpidl.base.patches import private  # imports PyTorch
 
         original = torch.save
 

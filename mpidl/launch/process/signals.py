@@ -6,8 +6,8 @@ import os
 import signal
 import time
 
+from mpidl.comm.fault.recorder import Recorder
 from mpidl.comm.signals import replace_default_warning, set_native_handler
-from mpidl.fault.recorder import Recorder
 from mpidl.launch.supervisor.notes import JobNotes
 
 ANSWER_SECONDS = 6.0  # in which the supervisor confirms that a SIGTERM announces a preemption

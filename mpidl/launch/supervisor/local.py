@@ -19,10 +19,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from mpidl.environment import outside_job
+from mpidl.base.environment import outside_job
+from mpidl.base.log import logger
+from mpidl.comm.fault import flight
+from mpidl.comm.fault.diagnosis import diagnose
 from mpidl.errors import LOST, STOPPED, is_access_failure
-from mpidl.fault import flight
-from mpidl.fault.diagnosis import diagnose
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.ending import read_job_ending
 from mpidl.launch.files.saving import wait_for_saves
@@ -31,7 +32,6 @@ from mpidl.launch.settings import PLACEHOLDER, SHUTDOWN_SECONDS, ScriptLaunch
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.nodes import NodeLaunchers, NodeRendezvous
 from mpidl.launch.supervisor.rule import AttemptHistory, AttemptResult
-from mpidl.log import logger
 
 # Open MPI must accept what torchrun accepts, and leave the messages to the ranks.
 OPEN_MPI = {

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
+from mpidl.base.log import logger
 from mpidl.launch.supervisor.rule import (
     AttemptHistory,
     AttemptResult,
     RestartDecision,
     decide_restart,
 )
-from mpidl.log import logger
 
 
 class SupervisedJob(Protocol):

@@ -34,13 +34,13 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from mpidl.environment import SAVED
-from mpidl.errors import LOST, OUTAGE, MpidlError, RankLostError, find_errno, outage_code
-from mpidl.files import sharedfs
-from mpidl.files.outages import (
+from mpidl.base.environment import SAVED
+from mpidl.base.files import sharedfs
+from mpidl.base.files.outages import (
     describe_outage,
     try_twice,
 )
+from mpidl.errors import LOST, OUTAGE, MpidlError, RankLostError, find_errno, outage_code
 from mpidl.launch.ending import claim_file
 
 # Errors of CUDA, HIP and NVML that a faulty device or driver causes, unlike a bug of the program

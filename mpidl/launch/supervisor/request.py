@@ -17,12 +17,12 @@ from pathlib import Path
 import msgspec
 
 import mpidl
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.comm import launcher
 from mpidl.errors import UNDECODABLE, PlatformError
-from mpidl.files.decoding import decode_json
 from mpidl.launch.process.warning import WarningWatch
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.log import logger
 
 RIVAL_SECONDS = 5.0  # that rank 0 of too small a job waits for another rank 0
 RIVAL_POLL_SECONDS = 0.1

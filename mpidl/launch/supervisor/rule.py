@@ -28,7 +28,7 @@ class AttemptResult(msgspec.Struct, frozen=True):
         can_fall_back: Whether another attempt could use the checkpoint before the newest.
         is_final: Whether another attempt could only do harm.
         bad_node: The node whose hardware has caused the exception, if the job can avoid it.
-        is_outage: Whether a file system has caused the failure; see `mpidl.files.outages`.
+        is_outage: Whether a file system has caused the failure; see `mpidl.base.files.outages`.
     """
 
     outcome: AttemptOutcome

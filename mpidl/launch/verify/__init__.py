@@ -4,5 +4,5 @@
 * `verifier` takes them around each checkpoint, and at the first step after a restart.
 * `script` notices the checkpoints of a script's own code. `State` and the callbacks report theirs.
 
-`mpidl.observe.verification` stores the result for `mpidl jobs`, `why` and `report`.
+`mpidl.report.verification` stores the result for `mpidl jobs`, `why` and `report`.
 """

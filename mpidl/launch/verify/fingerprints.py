@@ -16,12 +16,12 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, StepLR
 from torch.utils.data import ConcatDataset, Subset
 
-from mpidl.accelerator.checksums import HostChecksums, dense_tensor, fold_bits
+from mpidl.base.accelerator.checksums import HostChecksums, dense_tensor, fold_bits
+from mpidl.base.patches import private
+from mpidl.base.usercode.inspection import attributes_of, is_a, leaves_of
+from mpidl.base.usercode.inspection import find_instances as find_instances
 from mpidl.launch.steps import parameter_groups
 from mpidl.launch.verify.history import BEST_SCORES, Matches, OptimizerFingerprint, short_digest
-from mpidl.patches import private
-from mpidl.usercode.inspection import attributes_of, is_a, leaves_of
-from mpidl.usercode.inspection import find_instances as find_instances
 
 # Schedulers that cannot continue from the restored learning rate alone
 _COUNTING = (

@@ -8,8 +8,8 @@ from typing import ClassVar
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE
-from mpidl.files.decoding import decode_json
 
 WEIGHTS = "weights"
 OPTIMIZER = "optimizer"

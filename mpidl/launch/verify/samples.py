@@ -18,12 +18,12 @@ from weakref import WeakKeyDictionary, ref
 import numpy as np
 import torch
 
-from mpidl.accelerator.checksums import dense_tensor
+from mpidl.base.accelerator.checksums import dense_tensor
+from mpidl.base.patches import private
+from mpidl.base.patches.lengths import known_length
+from mpidl.base.patches.loaders import LoaderBatch
+from mpidl.base.usercode.inspection import attributes_of, is_a, leaves_of, plain_scalar
 from mpidl.launch.verify.history import ORDER, SamplePosition
-from mpidl.patches import private
-from mpidl.patches.lengths import known_length
-from mpidl.patches.loaders import LoaderBatch
-from mpidl.usercode.inspection import attributes_of, is_a, leaves_of, plain_scalar
 
 HEAD = 8  # batches at the start of a pass whose contents are digested
 SHORT = 20 * HEAD  # batches of a pass for which digesting each head would slow the training

@@ -20,17 +20,17 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from mpidl.base.files import partial_path
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.patches.imports import after_import
+from mpidl.base.patches.loaders import LoaderBatch, observe_loaders
+from mpidl.base.patches.replace import SAVE_OBJECT, SAVE_TENSORS, AttributePatch
+from mpidl.base.usercode.inspection import items_of
 from mpidl.errors import UNDECODABLE, MpidlError
-from mpidl.files import partial_path
-from mpidl.files.decoding import decode_json
 from mpidl.launch.observer import count_jobs, note_verified_step, report_finding
 from mpidl.launch.steps import count_callers
 from mpidl.launch.verify.history import CheckpointFingerprint, FingerprintHistory
 from mpidl.migrations.stamps import add_version, read_versioned
-from mpidl.patches.imports import after_import
-from mpidl.patches.loaders import LoaderBatch, observe_loaders
-from mpidl.patches.replace import SAVE_OBJECT, SAVE_TENSORS, AttributePatch
-from mpidl.usercode.inspection import items_of
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

@@ -20,8 +20,9 @@ from weakref import WeakKeyDictionary, WeakMethod, WeakSet, ref
 from msgspec.structs import replace
 from torch.optim import Optimizer
 
-from mpidl.accelerator.checksums import HostChecksums
-from mpidl.environment import ACCEPT_RESTART, TRIAL
+from mpidl.base.accelerator.checksums import HostChecksums
+from mpidl.base.environment import ACCEPT_RESTART, TRIAL
+from mpidl.base.log import logger
 from mpidl.errors import CheckpointError
 from mpidl.launch.ending import summarize_failure
 from mpidl.launch.observer import report_finding
@@ -43,7 +44,6 @@ from mpidl.launch.verify.history import (
     judge_restart,
     short_digest,
 )
-from mpidl.log import logger
 
 MAX_CHECKPOINTS = 32  # a history keeps only the newest checkpoints
 MAX_SAVES = 4  # a checkpoint may consist of many saves, and only the first few get a fingerprint

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from mpidl.data.formats import open_source
-from mpidl.data.prepare.recall import Options, recall_options
+from mpidl.base.log import WarningText
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from mpidl.log import WarningText
+from mpidl.importers.formats import open_source
+from mpidl.importers.planning.recall import Options, recall_options
 from mpidl.migrations.recovery.inputs import find_ambiguous_plan
 from mpidl.task import InputSpec
 

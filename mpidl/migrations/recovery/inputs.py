@@ -7,13 +7,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.base.files.outages import ignoring_all_but_outages
 from mpidl.checkpoint import Meta, read_input_spec
 from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import NAME, load_manifest, parse_manifest, read_stored_manifest
 from mpidl.data.schema.plan import OPEN, FilePlan
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.errors import MpidlError
-from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.task.spec import InputSpec, StepData
 
 _Dimensions = dict[str, tuple[str, ...]]

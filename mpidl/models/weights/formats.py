@@ -10,12 +10,12 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from numpy.typing import NDArray
 
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.registry import Registry
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.files.decoding import decode_json
 from mpidl.migrations.model_options_14 import add_omitted_options
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
-from mpidl.registry import Registry
 
 Tensor = NDArray[Any]
 Tensors = Mapping[str, Tensor]

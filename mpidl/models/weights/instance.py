@@ -12,18 +12,18 @@ import numpy as np
 import torch
 from torch.nn.parameter import is_lazy
 
+from mpidl.adapter.device import PROCESSORS
+from mpidl.adapter.lightning.adapter import attach_trainer
+from mpidl.adapter.lightning.classes import is_lightning
+from mpidl.adapter.tensors import find_aliases, tensor_to_numpy, to_channels_last
+from mpidl.adapter.verify.attributes import find_differences, list_causes, sandbox, take_snapshot
+from mpidl.adapter.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
+from mpidl.base.patches import private
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source, refresh_module
 from mpidl.models.weights.safetensors import load_module_tensors
 from mpidl.nn import Model
-from mpidl.nn.torch.device import PROCESSORS
-from mpidl.nn.torch.lightning.adapter import attach_trainer
-from mpidl.nn.torch.lightning.classes import is_lightning
-from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy, to_channels_last
-from mpidl.nn.verify.attributes import find_differences, list_causes, sandbox, take_snapshot
-from mpidl.nn.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
-from mpidl.patches import private
 
 Call = Callable[[Any, Batch], Any]  # runs a module on a batch
 CONSTRUCT = (

@@ -140,7 +140,7 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
     source = find_module_source(model)
     if source is None:
         return None
-    from mpidl.nn.torch.tensors import find_aliases
+    from mpidl.adapter.tensors import find_aliases
 
     is_converted = source is not model.layers[0]
     assigned, unchanged = (set(), {}) if is_converted else _assign_outside_slots(model, tensors)
@@ -170,10 +170,10 @@ def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dic
         The names of the loaded tensors, and zero arrays for any flat-buffer entries that they
         replace.
     """
-    from mpidl.nn.torch.device import device_of
-    from mpidl.nn.torch.state import stored
-    from mpidl.nn.torch.tensors import from_numpy
-    from mpidl.patches.private import buffer_table
+    from mpidl.adapter.device import device_of
+    from mpidl.adapter.state import stored
+    from mpidl.adapter.tensors import from_numpy
+    from mpidl.base.patches.private import buffer_table
 
     layer: Any = model.layers[0]
     owners = dict(layer.module.named_modules(remove_duplicate=False))
@@ -207,7 +207,7 @@ def _adopt_converted(
     source: Any, tensors: Mapping[str, Tensor], last_layer: str, problems: list[str]
 ) -> Tensors:
     """Convert `state_dict` tensors for mpidl's layers, and add mismatches to `problems`."""
-    from mpidl.nn.torch.convert.weights import state_of
+    from mpidl.adapter.convert.weights import state_of
 
     current, adopted = state_of(source.module), {}
     used: set[str] = set()

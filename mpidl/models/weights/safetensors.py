@@ -14,6 +14,12 @@ import numpy as np
 from msgspec import Meta
 
 import mpidl
+from mpidl.base.extras import load_extra
+from mpidl.base.files import check_folder, write_atomically
+from mpidl.base.files.decoding import decode_json, decode_tree
+from mpidl.base.files.weight_index import list_shards, read_json_config
+from mpidl.base.log import route_messages
+from mpidl.base.usercode.python_state import PythonState
 from mpidl.errors import (
     UNDECODABLE,
     CheckpointError,
@@ -23,11 +29,6 @@ from mpidl.errors import (
     os_remedy,
     strerror,
 )
-from mpidl.extras import load_extra
-from mpidl.files import check_folder, write_atomically
-from mpidl.files.decoding import decode_json, decode_tree
-from mpidl.files.weight_index import list_shards, read_json_config
-from mpidl.log import route_messages
 from mpidl.models.weights.formats import (
     Format,
     OwnFormat,
@@ -52,7 +53,6 @@ from mpidl.models.weights.state_dicts import (
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.storage import choose_protection, decrypted_path, write_output
-from mpidl.usercode.python_state import PythonState
 
 SUFFIX = ".safetensors"
 MAX_PROBLEMS = 3  # listed in one error
@@ -86,7 +86,7 @@ def collect_weights(model: Model) -> Tensors:
     names = [name for name in (*flat.slots, *flat.state_slots) if not flat.is_external(name)]
     tensors = {name: np.asarray(model.ops.to_host(flat.value(name)), order="C") for name in names}
     if flat.external is not None:  # these keep their dtype, which needs no copy
-        from mpidl.nn.torch.tensors import tensor_to_numpy
+        from mpidl.adapter.tensors import tensor_to_numpy
 
         tensors |= {name: tensor_to_numpy(value) for name, value in flat.external.values.items()}
     return tensors
@@ -177,7 +177,7 @@ def read_tensors(path: Path | str) -> dict[str, Tensor]:
 def _read_pickled(path: Path | str, allow_pickle: bool, module: object = None) -> dict[str, Tensor]:
     require_pickle_consent(path, allow_pickle=allow_pickle)
     states = [read_state_dict(shard, module) for shard in list_shards(Path(path))]
-    from mpidl.nn.torch.tensors import tensor_to_numpy
+    from mpidl.adapter.tensors import tensor_to_numpy
 
     return {name: tensor_to_numpy(state[name].to_dense()) for state in states for name in state}
 

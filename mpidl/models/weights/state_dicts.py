@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files import write_value
+from mpidl.base.files.weight_index import list_shards
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, MpidlError, SecurityError
-from mpidl.extras import load_extra
-from mpidl.files import write_value
-from mpidl.files.weight_index import list_shards
-from mpidl.log import logger
 from mpidl.storage import decrypted_path
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def is_pickled(path: Path | str) -> bool:
 def require_pickle_consent(path: Path | str, *, allow_pickle: bool) -> None:
     """Raise `SecurityError` for the pickled file of `model.weights`, unless it is allowed."""
     if not allow_pickle:
-        from mpidl.pretrained.folder import pickle_error
+        from mpidl.models.pretrained.folder import pickle_error
 
         remedy = f"use safetensors weights; or, if you trust the author, set {ALLOW_PICKLE} = true"
         what = pickle_error(Path(path)).what

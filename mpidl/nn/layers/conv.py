@@ -13,8 +13,8 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.backend.contract.conv import ConvGeometry, PoolGeometry
 from mpidl.backend.contract.normalization import ChannelNorm
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn.layer import Backward, Layer, Shape, is_builtin
 from mpidl.nn.layers.padding import GhostCells, check_pad_name, read_pad_modes
 from mpidl.nn.specs import ParameterSpec

@@ -1,7 +1,7 @@
 """Losses and their registry."""
 
+from mpidl.base.usercode.registry import OpenRegistry
 from mpidl.nn.losses.base import Loss, LossResult
-from mpidl.usercode.registry import OpenRegistry
 
 LOSSES: OpenRegistry[type[Loss]] = OpenRegistry(
     "loss",

@@ -11,11 +11,11 @@ from typing import Any
 import msgspec
 
 from mpidl.backend import Ops
+from mpidl.base.extras import load_extra
+from mpidl.base.usercode.code import Code
+from mpidl.base.usercode.signature import make_options, parameters_of
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.extras import load_extra
 from mpidl.nn.losses.base import Loss
-from mpidl.usercode.code import Code
-from mpidl.usercode.signature import make_options, parameters_of
 
 TAKEN = {"name": "a setting of every loss", "code": "a setting of every loss"}
 
@@ -55,7 +55,7 @@ class OwnLoss:
             ConfigError: The class cannot be instantiated.
         """
         given = self.arguments(options)
-        from mpidl.nn.torch.loss import TorchLoss
+        from mpidl.adapter.loss import TorchLoss
 
         if self._is_class:
             construct = partial(self.construct, given)
@@ -77,8 +77,8 @@ class OwnLoss:
 
     def construct(self, options: dict[str, Any]) -> Any:
         """Instantiate the user's class, seeded so that every rank draws the same random values."""
-        from mpidl.nn.torch.device import PROCESSORS
-        from mpidl.nn.torch.tracking.failures import describe_failure
+        from mpidl.adapter.device import PROCESSORS
+        from mpidl.adapter.tracking.failures import describe_failure
 
         try:
             with PROCESSORS.seeded(0, -1, exact=True):

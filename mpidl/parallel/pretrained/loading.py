@@ -16,8 +16,8 @@ from torch.nn.modules.module import (
 )
 from transformers import GenerationMixin
 
-from mpidl.nn.torch.mapped import releasing_mapped_pages
-from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory
+from mpidl.adapter.mapped import releasing_mapped_pages
+from mpidl.adapter.memory import KEPT_IF_SHARDED, keep_memory
 from mpidl.parallel.pretrained.shards import TensorShards
 from mpidl.parallel.pretrained.stages import DecoderStage
 

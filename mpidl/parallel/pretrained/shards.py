@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from mpidl.accelerator.array import TensorArray
+from mpidl.adapter.memory import release_mapped_pages
+from mpidl.base.accelerator.array import TensorArray
 from mpidl.collectives import Group, all_gather, all_reduce
 from mpidl.collectives.schedule import block_range
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.memory import release_mapped_pages
 from mpidl.parallel.pretrained.stages import find_decoder
 
 

@@ -14,12 +14,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from mpidl.assembly.history.leaks import list_leaks
+from mpidl.base.usercode.code import is_code
 from mpidl.checkpoint import read_input_spec
 from mpidl.checkpoint.origin import TENSOR_CORES
+from mpidl.comm.fault.flight import SAMPLE
 from mpidl.data.custom.names import names_dataset
 from mpidl.errors import UNDECODABLE, MpidlError
-from mpidl.fault.flight import SAMPLE
-from mpidl.modeling.history.leaks import list_leaks
 from mpidl.report.causes import (
     LearningCurves,
     has_diverged,
@@ -29,7 +30,6 @@ from mpidl.report.causes import (
 )
 from mpidl.report.diagnosis import diagnose_curves, write_train_options
 from mpidl.report.facts import STEP, Rank, RunFacts
-from mpidl.usercode.code import is_code
 
 
 class Advice(NamedTuple):

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.baselines.scoring import Baseline
+from mpidl.assembly.baselines.timeline import read_label_times
 from mpidl.data.schema.description import GREGORIAN, SampleOrigins
-from mpidl.modeling.baselines.scoring import Baseline
-from mpidl.modeling.baselines.timeline import read_label_times
-from mpidl.observe.chart import Chart, Line, MapAxis, Maps, Pictures
+from mpidl.report.chart import Chart, Line, MapAxis, Maps, Pictures
 from mpidl.report.pictures.keeper import KeptRows, View
 from mpidl.task import Task
 from mpidl.task.metrics import LOG_PREFIX

@@ -12,10 +12,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.baselines.persistence import find_persistence
 from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.ranges import Ranges, spread_ranges
 from mpidl.errors import wrap
-from mpidl.modeling.baselines.persistence import find_persistence
 from mpidl.task import Scored, Task
 from mpidl.task.classification import ClassTask
 from mpidl.task.metrics import to_host

@@ -11,7 +11,7 @@ from html import escape
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.observe.chart import MapAxis, Maps, Panel
+from mpidl.report.chart import MapAxis, Maps, Panel
 from mpidl.report.svg import shorten_label
 
 WIDTH, LEFT, RIGHT, TOP = 360, 56, 12, 20

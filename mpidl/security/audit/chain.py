@@ -17,9 +17,9 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from mpidl.base.files import reading
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import MpidlError
-from mpidl.files import reading
-from mpidl.files.decoding import decode_json
 from mpidl.security.signing.envelope import Envelope
 from mpidl.security.signing.trusted import TrustedSigners
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from mpidl.base.files import reading
 from mpidl.errors import DataError
-from mpidl.files import reading
 from mpidl.security.audit import chain
 from mpidl.security.audit.chain import HEADS, LOG, LogFinding, Record, ScannedLog
 from mpidl.security.signing.trusted import TrustedSigners

@@ -17,8 +17,8 @@ from threading import Lock
 
 import msgspec
 
+from mpidl.base.log import logger
 from mpidl.errors import DataError, SecurityError, UnreadableError, os_remedy, strerror
-from mpidl.log import logger
 from mpidl.security.audit import chain
 from mpidl.security.audit.chain import (
     CLOSED,

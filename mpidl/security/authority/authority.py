@@ -29,8 +29,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import (
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError, nearest
-from mpidl.files.decoding import decode_json
 from mpidl.security.identity import jws, keystore, revocation
 from mpidl.security.identity.certificates import CertificateTemplate, Issuer, dump_chain, make_root
 from mpidl.security.identity.identity import FILE, TYPE

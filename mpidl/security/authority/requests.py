@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.base.files.decoding import decode_json, decode_tree
 from mpidl.security.identity import jws, keystore
 from mpidl.security.identity.certificates import MAX_HOSTS, Key
 from mpidl.security.identity.keystore import PrivateKey

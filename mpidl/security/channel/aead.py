@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.base.extras import load_extra
 from mpidl.errors import SecurityError
-from mpidl.extras import load_extra
 
 KEY, NONCE, TAG = 32, 12, 16  # bytes
 AES, CHACHA = "aes-256-gcm", "chacha20-poly1305"

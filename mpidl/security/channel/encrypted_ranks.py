@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Literal, Self
 from msgspec import Meta
 from msgspec.structs import replace
 
+from mpidl.base.environment import CHANNEL, JOB_CERTIFICATE
+from mpidl.base.extras import load_extra
 from mpidl.comm import mpi, objects
 from mpidl.comm.activity import Activity, watched
 from mpidl.comm.context import Context, protect
 from mpidl.comm.nodes.encryption import missing_certificate, set_awaiting_certificate
 from mpidl.comm.protected import is_protected
-from mpidl.environment import CHANNEL, JOB_CERTIFICATE
 from mpidl.errors import ExpiredError, SecurityError
-from mpidl.extras import load_extra
 from mpidl.options import Place as Setting
 from mpidl.options import Section
 from mpidl.security.channel.comm import NAME, SecureComm

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files.decoding import decode_msgpack
 from mpidl.errors import SecurityError
-from mpidl.extras import load_extra
-from mpidl.files.decoding import decode_msgpack
 from mpidl.security.channel.aead import AES, CHACHA, SUITES, preferred_suites
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ import threading
 from dataclasses import dataclass
 from typing import Any
 
+from mpidl.base.extras import load_extra
 from mpidl.errors import SecurityError
-from mpidl.extras import load_extra
 from mpidl.security.channel.aead import KEY, TAG, CipherKey, make_key
 
 HEADER = struct.Struct(">IQQ")  # epoch, counter, bytes of the whole message

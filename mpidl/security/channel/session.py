@@ -13,9 +13,9 @@ from typing import Any, NoReturn, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.comm import mpi
 from mpidl.errors import MpidlError, SecurityError
-from mpidl.log import logger
 from mpidl.security.channel.handshake import Secrets
 from mpidl.security.channel.records import KeyLimits, Receiver, Sender
 

@@ -18,9 +18,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files.decoding import decode_tree
 from mpidl.errors import SecurityError
-from mpidl.extras import load_extra
-from mpidl.files.decoding import decode_tree
 from mpidl.security.identity.certificates import MALFORMED, MAX_CERTIFICATES
 
 MAX_BYTES = 16 << 10

@@ -35,9 +35,9 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.padding import PKCS7
 
-from mpidl import environment
+from mpidl.base import environment
+from mpidl.base.files import publish, read_error
 from mpidl.errors import SecurityError
-from mpidl.files import publish, read_error
 from mpidl.security.identity.certificates import MAX_BYTES, integer, load_chain, tlv
 
 PrivateKey = Ed25519PrivateKey | X25519PrivateKey | EllipticCurvePrivateKey

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE, ExpiredError, SecurityError
-from mpidl.files.decoding import decode_json
 from mpidl.security.identity.certificates import MALFORMED, SKEW, signed_der
 from mpidl.security.identity.keystore import locked_folder, make_folder, read_public, write_private
 

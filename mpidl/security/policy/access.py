@@ -19,8 +19,8 @@ from typing import Annotated
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError
-from mpidl.files.decoding import decode_json
 from mpidl.security.authority.authority import Authority
 from mpidl.security.identity import jws
 from mpidl.security.identity.identity import FILE as FORMER_FILE

@@ -34,9 +34,9 @@ from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 
+from mpidl.base.files import read_error
+from mpidl.base.files.decoding import decode_tree
 from mpidl.errors import ConfigError, SecurityError, at_place, nearest
-from mpidl.files import read_error
-from mpidl.files.decoding import decode_tree
 from mpidl.security.identity.subject import Subject
 
 LONGEST = 1024

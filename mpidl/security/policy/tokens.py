@@ -17,8 +17,8 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from mpidl.base.files.decoding import decode_json, decode_tree
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError
-from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.security.identity import jws
 from mpidl.security.identity.certificates import SKEW
 from mpidl.security.identity.identity import SiteIdentity, SiteTrust

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
+from mpidl.base.files import reading, write_atomically, write_file, writing
 from mpidl.errors import DataError
-from mpidl.files import reading, write_atomically, write_file, writing
 from mpidl.security.sealing.format import ROOM, decode_header
 from mpidl.security.sealing.keys import SealingKey, find_recipient, keyring, rewrapped
 from mpidl.security.sealing.reader import READ_BYTES, SealedFile, open_header

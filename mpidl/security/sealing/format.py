@@ -22,8 +22,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from mpidl.base.files.decoding import decode_msgpack
 from mpidl.errors import UNDECODABLE, DataError
-from mpidl.files.decoding import decode_msgpack
 from mpidl.storage.sealed import MAGIC as MAGIC
 from mpidl.storage.sealed import ROOM as ROOM
 

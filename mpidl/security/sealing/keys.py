@@ -13,10 +13,10 @@ from pathlib import Path
 from threading import RLock
 from typing import TYPE_CHECKING, Any
 
-from mpidl import environment
+from mpidl.base import environment
+from mpidl.base.extras import load_extra
+from mpidl.base.files import read_error, reading
 from mpidl.errors import ExpiredError, MpidlError, SecurityError
-from mpidl.extras import load_extra
-from mpidl.files import read_error, reading
 from mpidl.security.sealing.format import (
     MAX_RECIPIENTS,
     ROOM,

@@ -11,8 +11,8 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from mpidl.extras import load_extra
-from mpidl.files import read_error
+from mpidl.base.extras import load_extra
+from mpidl.base.files import read_error
 from mpidl.security.sealing.format import MAC, TAG, Header, damaged_file, decode_header
 from mpidl.security.sealing.key_files import ACTIVITY, crypto
 from mpidl.security.sealing.keys import FileKeys, keyring

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from mpidl.extras import load_extra
+from mpidl.base.extras import load_extra
 from mpidl.security.sealing.format import MAX_REWRITTEN, PREFIX, ROOM, TAG, Header, Rewritten
 from mpidl.security.sealing.key_files import ACTIVITY, crypto
 from mpidl.security.sealing.keys import FileKeys, SealingKey

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from mpidl.base.files import reading, write_file
 from mpidl.errors import SecurityError
-from mpidl.files import reading, write_file
 from mpidl.security.signing import statement
 from mpidl.security.signing.envelope import IN_TOTO, MAX_BYTES, Envelope
 from mpidl.security.signing.signer import Signer

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from mpidl.environment import JOB_CERTIFICATE, KEYS
+from mpidl.base.environment import JOB_CERTIFICATE, KEYS
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.security.identity.identity import key_folder
 from mpidl.security.identity.keystore import check_pair, load_certificates, load_key

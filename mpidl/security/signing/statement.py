@@ -15,10 +15,10 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from mpidl.base.files import reading
+from mpidl.base.files.checksum_file import CHECKSUM, MANIFEST, is_plain_checksum, read_head
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE, SecurityError
-from mpidl.files import reading
-from mpidl.files.checksum_file import CHECKSUM, MANIFEST, is_plain_checksum, read_head
-from mpidl.files.decoding import decode_json
 from mpidl.security.signing.envelope import AGAIN, invalid_signature
 
 STATEMENT: Final = "https://in-toto.io/Statement/v1"

@@ -12,8 +12,8 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
+from mpidl.base.files import reading
 from mpidl.errors import SecurityError
-from mpidl.files import reading
 from mpidl.security.identity.identity import SiteTrust
 from mpidl.security.identity.validation import check_chain, refuse
 from mpidl.security.signing.envelope import Envelope, encode_for_signing, invalid_signature

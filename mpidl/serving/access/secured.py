@@ -18,9 +18,9 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
+from mpidl.base.extras import load_extra
+from mpidl.base.log import logger
 from mpidl.errors import MpidlError, SecurityError
-from mpidl.extras import load_extra
-from mpidl.log import logger
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import MALFORMED, dump_chain, fingerprint
 from mpidl.security.identity.identity import SiteIdentity, SiteTrust, load_identity, named_folder

@@ -12,8 +12,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mpidl.base.extras import load_extra
 from mpidl.errors import SecurityError
-from mpidl.extras import load_extra
 from mpidl.serving.access.token import MAX_BYTES, TOKEN, read_token
 from mpidl.serving.protocol.endpoint import is_loopback
 

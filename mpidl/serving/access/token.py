@@ -11,8 +11,8 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from mpidl.base.files import read_limited, reading, write_file, writing
 from mpidl.errors import MpidlError, SecurityError
-from mpidl.files import read_limited, reading, write_file, writing
 from mpidl.serving.access.rules import AccessControl, OpenAccess, Peer, parse_bearer
 from mpidl.serving.protocol.errors import Unauthenticated
 

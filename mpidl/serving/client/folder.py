@@ -13,10 +13,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files import reading, sharedfs, write_atomically, writing
+from mpidl.base.files.decoding import decode_json
 from mpidl.data.sources.source import unusable
 from mpidl.errors import UNDECODABLE, ConfigError, DataError, PlatformError
-from mpidl.files import reading, sharedfs, write_atomically, writing
-from mpidl.files.decoding import decode_json
 from mpidl.serving.client.query import DAMAGED, read_npz
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.endpoint import FILE, MODELS

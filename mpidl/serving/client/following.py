@@ -12,6 +12,7 @@ from typing import Any, Self, TypeVar
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from mpidl.base.files import sharedfs
 from mpidl.errors import (
     ConfigError,
     DataError,
@@ -20,7 +21,6 @@ from mpidl.errors import (
     SecurityError,
     UnreadableError,
 )
-from mpidl.files import sharedfs
 from mpidl.serving.access.tls import Login
 from mpidl.serving.client.rest import (
     TIMEOUT,

@@ -18,13 +18,13 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.formats import detect_format, open_source
-from mpidl.data.opener.function import NO_OPENER, OpenerChoice, write_options
+from mpidl.base.files import reading
+from mpidl.base.files.decoding import decode_json
 from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.errors import ConfigError, DataError, PlatformError
-from mpidl.files import reading
-from mpidl.files.decoding import decode_json
+from mpidl.importers.formats import detect_format, open_source
+from mpidl.importers.opener.function import NO_OPENER, OpenerChoice, write_options
 from mpidl.inference.inputs.entrance import ModelOpener, open_new
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.tensors import BYTES, NAMES, TensorSpec

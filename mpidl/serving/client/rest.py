@@ -16,8 +16,8 @@ from urllib.parse import quote
 import msgspec
 from numpy.typing import NDArray
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
-from mpidl.files.decoding import decode_json
 from mpidl.serving.access.tls import Login, VerifiedConnection
 from mpidl.serving.protocol.endpoint import INSTANCE, NEEDS_MODEL
 from mpidl.serving.protocol.errors import TIMED_OUT, ServingError

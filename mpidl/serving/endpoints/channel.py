@@ -20,10 +20,10 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from mpidl.base.files import write_atomically, write_file, writing
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.errors import DataError, wrap
-from mpidl.files import write_atomically, write_file, writing
-from mpidl.files.decoding import decode_json
-from mpidl.log import logger
 from mpidl.serving.client.query import (
     DAMAGED,
     Arrays,

@@ -16,11 +16,11 @@ from typing import Annotated, Any
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_json, decode_tree
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.generation import Sampling
 from mpidl.generation.text import Coder, Stream
-from mpidl.pretrained.processor import Processor
+from mpidl.models.pretrained.processor import Processor
 from mpidl.serving.models.repository import Version
 from mpidl.serving.protocol.errors import (
     InvalidRequest,

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakValueDictionary
 
+from mpidl.base.extras import load_extra
 from mpidl.errors import wrap
-from mpidl.extras import load_extra
 from mpidl.serving.access.rules import AccessRules, Peer, sees, visible_models
 from mpidl.serving.endpoints.json_body import (
     check_input_count,

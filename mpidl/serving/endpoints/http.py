@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import wrap
-from mpidl.files.decoding import decode_json
 from mpidl.serving.access.rules import visible_models
 from mpidl.serving.endpoints.generate import (
     collect_text,

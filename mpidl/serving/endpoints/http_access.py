@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from mpidl.extras import load_extra
+from mpidl.base.extras import load_extra
 from mpidl.serving.access.rules import AccessRules, Peer, sees
 from mpidl.serving.protocol.errors import Forbidden
 

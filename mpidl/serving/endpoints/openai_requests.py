@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.base.files.decoding import decode_json, decode_tree
 from mpidl.serving.endpoints.generate import (
     GenerationOptions,
     TextRequest,

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.registry import Registry
 from mpidl.errors import ConfigError
-from mpidl.registry import Registry
 from mpidl.serving.access.tls import Login
 from mpidl.serving.client.following import choose_model
 from mpidl.serving.client.rest import Address, Client, UnreachableError

@@ -8,8 +8,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from mpidl.base.extras import load_extra
 from mpidl.errors import ConfigError, PlatformError
-from mpidl.extras import load_extra
 from mpidl.serving.client.rest import LOOK, Address, tensor_specs
 from mpidl.serving.load.measure import OK
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec, encode_raw

@@ -13,15 +13,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.data.admission import DataAccess
-from mpidl.data.opener.function import describe_expected_input
 from mpidl.errors import MpidlError, SecurityError, wrap
-from mpidl.files.decoding import decode_json
 from mpidl.generation.text import BYTES, Coder
+from mpidl.importers.opener.function import describe_expected_input
 from mpidl.inference.source import ModelOptions, ModelSource, locate_model
-from mpidl.log import logger
-from mpidl.pretrained.hub import MODEL
-from mpidl.pretrained.processor import Processor
+from mpidl.models.pretrained.hub import MODEL
+from mpidl.models.pretrained.processor import Processor
 from mpidl.serving.models.table import (
     TableInput,
     describe_column_order,

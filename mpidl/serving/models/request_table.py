@@ -10,9 +10,9 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
-from mpidl.data.tables.arrays import to_arrow, to_texts
-from mpidl.data.tables.stored import HeldTable
 from mpidl.errors import DataError
+from mpidl.importers.tables.arrays import to_arrow, to_texts
+from mpidl.importers.tables.stored import HeldTable
 
 
 class RequestTable(HeldTable):

@@ -19,10 +19,10 @@ from typing import Annotated
 
 import msgspec
 
+from mpidl.base.files import is_own, read_error, write_file, writing
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, DataError, SecurityError, wrap
-from mpidl.files import is_own, read_error, write_file, writing
-from mpidl.files.decoding import decode_json
-from mpidl.log import logger
 
 FILE = "endpoint.json"
 MODELS = "models.json"  # lists the served models in the folder of `--channel`

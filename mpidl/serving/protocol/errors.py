@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar
 
+from mpidl.base.files.nesting import find_nesting_problem
 from mpidl.errors import UNDECODABLE, MpidlError
-from mpidl.files.nesting import find_nesting_problem
 
 TIMED_OUT = "server.worker_timeout"  # in the message for a request that clients must not repeat
 

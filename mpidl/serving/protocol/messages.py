@@ -10,9 +10,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files.decoding import decode_json
 from mpidl.comm import codec
 from mpidl.errors import UNDECODABLE, MpidlError, wrap
-from mpidl.files.decoding import decode_json
 from mpidl.inference.source import ModelOptions
 from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from mpidl.extras import load_extra
+from mpidl.base.extras import load_extra
 
 DESCRIPTORS = Path(__file__).with_name("open_inference.binpb")
 SERVICE = "inference.GRPCInferenceService"

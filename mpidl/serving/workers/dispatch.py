@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from mpidl.base.log import logger
 from mpidl.errors import MpidlError
-from mpidl.log import logger
 from mpidl.serving.protocol.errors import TIMED_OUT, ServingError, Unavailable
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, unpack_message, unpack_object
 from mpidl.serving.scheduling.batcher import BatchScheduler, Pending, Worker

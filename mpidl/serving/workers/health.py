@@ -11,8 +11,8 @@ import re
 from collections.abc import Sequence
 from functools import partial
 
+from mpidl.base.log import logger
 from mpidl.errors import RankLostError
-from mpidl.log import logger
 from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.scheduling.batcher import Pending, Worker
 from mpidl.serving.workers.dispatch import Dispatcher

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.log import logger
+from mpidl.base.log import logger
 from mpidl.serving.protocol.messages import RequestOutputs, TensorBatch
 
 FIRST_CHECKS = 4  # joined batches; afterward the 8th, the 16th and so on

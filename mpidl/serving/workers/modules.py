@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.inference.runner import RandomStream, remove_names, share_array
-from mpidl.log import logger
 from mpidl.serving.protocol.messages import Load, RequestOutputs, TensorBatch
 from mpidl.serving.protocol.tensors import (
     BYTES,

@@ -31,10 +31,10 @@ from mpidl.inference.outputs import Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
 from mpidl.models import MODELS
 from mpidl.models.custom import is_in_pytorch
+from mpidl.models.pretrained.processor import Processor
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.model import constant_weights
 from mpidl.parallel.layers.sharded import DividedVocabulary
-from mpidl.pretrained.processor import Processor
 from mpidl.serving.protocol.messages import (
     Buffer,
     Head,

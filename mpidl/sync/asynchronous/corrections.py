@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from mpidl.backend import Array
-from mpidl.log import logger
+from mpidl.base.log import logger
 from mpidl.optim import Adam, AdamW, Optimizer
 from mpidl.optim.sparse import SparseAdam
 from mpidl.sync.step_length import ESTIMATE_EVERY, describe_rate_factor, estimate_noise, rate_factor

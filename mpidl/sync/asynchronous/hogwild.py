@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.api import ENCRYPTED
 from mpidl.collectives.shared import map_one_array
 from mpidl.comm.context import Context
 from mpidl.comm.protected import unencrypted_comm
 from mpidl.comm.transport import is_device
-from mpidl.log import logger
 from mpidl.nn import FlatParameters, WholeStorage
 from mpidl.nn.rows import TableRows
 from mpidl.optim import SGD

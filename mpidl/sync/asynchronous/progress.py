@@ -18,11 +18,11 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.collectives import Group
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.comm.polling import drive_mpi
-from mpidl.log import logger
 
 T = TypeVar("T")
 Condition = Callable[[], bool]

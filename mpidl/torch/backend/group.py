@@ -14,15 +14,15 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as c10d
 
-from mpidl.accelerator.gpus import accelerator_kind, device_module
+from mpidl.base.accelerator.gpus import accelerator_kind, device_module
+from mpidl.base.log import logger
+from mpidl.base.patches import private
+from mpidl.base.patches.lookup import torch_at_least
+from mpidl.base.patches.untraced import untraced
 from mpidl.collectives import Group
 from mpidl.comm import mpi
-from mpidl.comm.watchdog import bounded_in_finalize
+from mpidl.comm.hangs.watchdog import bounded_in_finalize
 from mpidl.distributed import devices
-from mpidl.log import logger
-from mpidl.patches import private
-from mpidl.patches.lookup import torch_at_least
-from mpidl.patches.untraced import untraced
 from mpidl.torch.backend import arguments, operations
 from mpidl.torch.backend.mailbox import Port
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder, check_dense

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from mpidl import collectives
+from mpidl.adapter.tensors import assign
 from mpidl.collectives import Group, checks
 from mpidl.collectives.api import shares_blocks
 from mpidl.collectives.dispatch import goes_by_nccl
@@ -24,7 +25,6 @@ from mpidl.comm import objects
 from mpidl.comm.activity import CollectiveCall
 from mpidl.distributed.arrays import FlatBuffer, TensorBuffer, all_reduce_grouped
 from mpidl.distributed.devices import device_like, uses_nccl
-from mpidl.nn.torch.tensors import assign
 from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError, is_integral
 
 BITWISE = {"band": torch.bitwise_and, "bor": torch.bitwise_or, "bxor": torch.bitwise_xor}

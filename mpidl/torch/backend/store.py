@@ -8,10 +8,10 @@ from typing import Any
 
 import torch.distributed as c10d
 
+from mpidl.base.patches.store import LOOPBACK, host_store
 from mpidl.comm.context import Context
 from mpidl.comm.protected import is_protected
 from mpidl.errors import ConfigError
-from mpidl.patches.store import LOOPBACK, host_store
 
 
 class LazyStore(c10d.Store):  # type: ignore[misc]

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.accelerator.gpus import device_module
+from mpidl.adapter.tensors import BYTE, numpy_dtype
+from mpidl.base.accelerator.gpus import device_module
 from mpidl.distributed.arrays import awaited
 from mpidl.errors import CollectiveError
-from mpidl.nn.torch.tensors import BYTE, numpy_dtype
 
 _REAL = (
     *("float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64"),

@@ -16,10 +16,10 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as c10d
 
+from mpidl.base.log import logger
+from mpidl.base.patches import private
+from mpidl.base.patches.untraced import untraced
 from mpidl.errors import CollectiveError
-from mpidl.log import logger
-from mpidl.patches import private
-from mpidl.patches.untraced import untraced
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder
 
 _futures = threading.Lock()  # orders the creation of a future and the completion of its work

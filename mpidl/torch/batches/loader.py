@@ -13,10 +13,11 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from mpidl import distributed as dist
+from mpidl.base.log import logger
+from mpidl.base.usercode import generators
 from mpidl.data.custom.hashes import SampleHash
 from mpidl.data.custom.seeding import private_generators
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
 from mpidl.torch.batches.resumable import (
@@ -29,7 +30,6 @@ from mpidl.torch.batches.resumable import (
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import WeightedEpoch, batch_weights, local_range
 from mpidl.torch.losses.review import LossReview
-from mpidl.usercode import generators
 
 ENDLESS = 10**9  # samples of an epoch, whose indices would take 40 GB on each rank
 LONG = 1 << 22  # samples that are drawn before a sampler's length is queried

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from mpidl import distributed as dist
-from mpidl.usercode import generators
+from mpidl.base.usercode import generators
 
 
 def separate_generators() -> None:

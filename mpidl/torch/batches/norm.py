@@ -9,13 +9,13 @@ from typing import Any
 import torch
 
 from mpidl import distributed as dist
+from mpidl.adapter.batch_norm import NormReduction, synchronize_batch_norm
+from mpidl.adapter.norm_calls import NormCallLog
+from mpidl.adapter.norm_names import mark_weights
+from mpidl.base.patches import private
 from mpidl.collectives.norm_order import SAME_PATH, hash_place
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
-from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
-from mpidl.nn.torch.norm_calls import NormCallLog
-from mpidl.nn.torch.norm_names import mark_weights
-from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients.tracking import owner_of
 from mpidl.torch.ranks import ProcessSet, group_of

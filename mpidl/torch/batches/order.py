@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from mpidl.accelerator.checksums import HostChecksums, dense_tensor
-from mpidl.nn.torch.snapshot.inplace import restore_into
-from mpidl.patches import private
+from mpidl.adapter.snapshot.inplace import restore_into
+from mpidl.base.accelerator.checksums import HostChecksums, dense_tensor
+from mpidl.base.patches import private
+from mpidl.base.usercode import inspection
+from mpidl.base.usercode.inspection import is_a
 from mpidl.torch.resume.sources import pack_state, unpack_state
-from mpidl.usercode import inspection
-from mpidl.usercode.inspection import is_a
 
 MAX_DEPTH = 5  # of samplers within samplers, and of containers of indices
 MAX_TABLE = 1 << 22  # elements; a larger array with several axes holds samples

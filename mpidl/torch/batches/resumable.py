@@ -15,12 +15,14 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, get_worker_info
 
+from mpidl.base.log import logger
+from mpidl.base.patches.private import LOADER_ITERATOR_KEY
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import Generators
 from mpidl.comm import launcher
 from mpidl.data.custom.seeding import mix_seed
 from mpidl.errors import ConfigError
 from mpidl.launch.verify.fingerprints import selection_checksum
-from mpidl.log import logger
-from mpidl.patches.private import LOADER_ITERATOR_KEY
 from mpidl.torch.batches.order import SamplerAttributes, order_checks
 from mpidl.torch.batches.samples import (
     RequestSampler,
@@ -33,8 +35,6 @@ from mpidl.torch.batches.samples import (
 from mpidl.torch.batches.streams import StreamEpoch, StreamMark
 from mpidl.torch.batches.subclass import SubclassState, inherited_class
 from mpidl.torch.resume import sources
-from mpidl.usercode import generators
-from mpidl.usercode.generators import Generators
 
 T = TypeVar("T")
 L = TypeVar("L", bound="ResumableLoader")

@@ -13,6 +13,9 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import BatchSampler, Subset, TensorDataset
 
+from mpidl.adapter.snapshot import codec
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import Generators
 from mpidl.data.custom.dataset import collate_seed, read_sample, runs_code
 from mpidl.data.custom.seeding import (
     ORDER,
@@ -22,10 +25,7 @@ from mpidl.data.custom.seeding import (
     private_generators,
     stream_seed,
 )
-from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.batches.order import PackedAttributes, SamplerAttributes, order_checks
-from mpidl.usercode import generators
-from mpidl.usercode.generators import Generators
 
 Select = Callable[[list[Any]], list[Any]]  # from the items of a batch, those of this rank
 

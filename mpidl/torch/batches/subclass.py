@@ -11,12 +11,12 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import host_generators
+from mpidl.base.usercode.inspection import loaded
 from mpidl.errors import CheckpointError
 from mpidl.torch.batches.samples import pack_generators, unpack_generators
 from mpidl.torch.resume import sources
-from mpidl.usercode import generators
-from mpidl.usercode.generators import host_generators
-from mpidl.usercode.inspection import loaded
 
 
 def inherited_class(loader: Any) -> type[DataLoader] | None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from mpidl.adapter.norm_calls import NormCallLog
 from mpidl.collectives.batch import AveragingWeight
-from mpidl.nn.torch.norm_calls import NormCallLog
 
 _AMBIGUOUS = (
     "a batch is not divisible by the number of ranks, and this update does not follow exactly one "

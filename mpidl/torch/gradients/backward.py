@@ -13,8 +13,8 @@ import torch
 from torch.nn.modules import module as module_hooks
 from torch.nn.modules.lazy import LazyModuleMixin
 
+from mpidl.base.patches import private
 from mpidl.config import SyncConfig
-from mpidl.patches import private
 from mpidl.torch.gradients.exchange import GradientExchange
 from mpidl.torch.ranks import ProcessSet
 

@@ -10,18 +10,18 @@ import numpy as np
 import torch
 from torch.utils.dlpack import to_dlpack
 
-from mpidl.accelerator.array import TensorArray
+from mpidl.assembly.build import build_strategy
 from mpidl.backend import create_ops
 from mpidl.backend.tensors.ops import TorchOps
+from mpidl.base.accelerator.array import TensorArray
+from mpidl.base.patches import private
 from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.distributed.devices import is_on_accelerator, report_device
 from mpidl.errors import ConfigError
-from mpidl.modeling.build import build_strategy
 from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.nn.parameters import WholeStorage
-from mpidl.patches import private
 from mpidl.sync import RunInfo, StepScalars, SynchronousStrategy
 from mpidl.torch.gradients.rows import make_sparse
 

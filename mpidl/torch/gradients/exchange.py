@@ -14,6 +14,8 @@ from typing import Any
 import torch
 
 from mpidl import distributed as dist
+from mpidl.adapter.batch_norm import NormReduction
+from mpidl.base.log import logger
 from mpidl.collectives import Group
 from mpidl.config import SyncConfig
 from mpidl.config.sync import recommend_recipe
@@ -21,10 +23,8 @@ from mpidl.distributed.groups import resolve_group
 from mpidl.errors import ConfigError
 from mpidl.fleet.pytorch import PYTORCH_ROUTES
 from mpidl.fleet.stopping import stops
-from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.nn.ranks import describe_joined_norms, state_arithmetic
-from mpidl.nn.torch.batch_norm import NormReduction
 from mpidl.optim import RunState
 from mpidl.sync import AllReduce, AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.sync.consistency import is_check_due

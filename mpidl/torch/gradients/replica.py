@@ -17,12 +17,12 @@ from torch.optim.optimizer import (
 )
 
 from mpidl import distributed as dist
+from mpidl.adapter.batch_norm import batch_norms
+from mpidl.base.patches import private
+from mpidl.base.patches.untraced import untraced
 from mpidl.config import SyncConfig
 from mpidl.distributed.groups import world
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.batch_norm import batch_norms
-from mpidl.patches import private
-from mpidl.patches.untraced import untraced
 from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard

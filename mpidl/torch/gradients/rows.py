@@ -10,11 +10,11 @@ from torch import Tensor
 
 from mpidl import collectives
 from mpidl import distributed as dist
+from mpidl.base.patches import private
 from mpidl.comm.context import Context
 from mpidl.distributed.arrays import checked_buffer
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.nn.rows import unique_ids
-from mpidl.patches import private
 
 
 class RowParameters:

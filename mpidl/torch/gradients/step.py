@@ -9,8 +9,8 @@ from weakref import WeakValueDictionary, proxy
 
 import torch
 
+from mpidl.base.patches.private import graph_task_id
 from mpidl.nn.ranks import state_arithmetic
-from mpidl.patches.private import graph_task_id
 from mpidl.sync import StepScalars
 from mpidl.sync.synchronous.averaging import ParameterAveraging
 from mpidl.torch.gradients.adam_steps import ADAMS, TorchAdamSteps

@@ -10,8 +10,8 @@ from typing import Any, Protocol
 
 import torch
 
-from mpidl.nn.torch.binding.gradients import add_gradient_hook
-from mpidl.patches import private
+from mpidl.adapter.binding.gradients import add_gradient_hook
+from mpidl.base.patches import private
 
 _LAZY = (torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer)
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar, cast
 
+from mpidl.base.patches.untraced import untraced
 from mpidl.errors import CollectiveError, ConfigError, MpidlError
-from mpidl.patches.untraced import untraced
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from mpidl import collectives
-from mpidl.accelerator.streams import TensorStream
+from mpidl.base.accelerator.streams import TensorStream
 from mpidl.collectives import Group
 from mpidl.distributed.channel import FUSED_ARRAY
 from mpidl.distributed.devices import device_like, report_device

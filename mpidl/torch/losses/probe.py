@@ -18,9 +18,9 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge, Node
 
+from mpidl.adapter.binding.gradients import walk_graph
+from mpidl.base.patches import private
 from mpidl.distributed.arrays import TensorBuffer
-from mpidl.nn.torch.binding.gradients import walk_graph
-from mpidl.patches import private
 from mpidl.sync.consistency import tensor_checksum
 from mpidl.torch.losses.terms import LossTerm, inputs_of, operation_of
 

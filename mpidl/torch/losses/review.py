@@ -13,14 +13,14 @@ from torch import Tensor
 from torch.autograd.graph import Node
 
 from mpidl import distributed as dist
+from mpidl.base.patches import private
+from mpidl.base.patches.replace import BACKWARD
+from mpidl.base.patches.untraced import untraced
 from mpidl.collectives.norm_order import hash_place
 from mpidl.comm import objects
 from mpidl.distributed.groups import world
 from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
 from mpidl.errors import ConfigError
-from mpidl.patches import private
-from mpidl.patches.replace import BACKWARD
-from mpidl.patches.untraced import untraced
 from mpidl.sync.consistency import is_check_due
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients.replica import find_hooked_parameters, run_hooks_afterwards

@@ -18,7 +18,12 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import Node
 
-from mpidl.patches.private import is_python_number, output_shape, reduction_code, saved_argument
+from mpidl.base.patches.private import (
+    is_python_number,
+    output_shape,
+    reduction_code,
+    saved_argument,
+)
 
 # "custom" is an autograd function or compiled code, and "other" any other operation.
 Reduction = Literal["mean", "sum", "custom", "other"]

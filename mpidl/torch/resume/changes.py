@@ -19,12 +19,11 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from mpidl.accelerator.checksums import HostChecksums, dense_tensor
-from mpidl.launch.verify.fingerprints import PendingDigest
-from mpidl.nn.torch.snapshot.iterators import is_iterator, position_of
-from mpidl.usercode import generators
-from mpidl.usercode.generators import MAX_ITEMS
-from mpidl.usercode.inspection import (
+from mpidl.adapter.snapshot.iterators import is_iterator, position_of
+from mpidl.base.accelerator.checksums import HostChecksums, dense_tensor
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import MAX_ITEMS
+from mpidl.base.usercode.inspection import (
     ATOMS,
     attributes_of,
     container_base,
@@ -34,6 +33,7 @@ from mpidl.usercode.inspection import (
     plain_scalar,
     size_of,
 )
+from mpidl.launch.verify.fingerprints import PendingDigest
 
 ITEM_BYTES = 64  # the assumed size of a Python object
 # The objects of these packages write files, logs, plots or progress bars, or tell the time.

@@ -13,23 +13,23 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from mpidl import distributed as dist
-from mpidl.accelerator.gpus import current_gpu
+from mpidl.adapter.snapshot import codec
+from mpidl.adapter.snapshot.hidden import HiddenState
+from mpidl.adapter.snapshot.inplace import restore_into, restore_item, undo_casts
+from mpidl.adapter.snapshot.known import KnownCode
+from mpidl.base.accelerator.gpus import current_gpu
+from mpidl.base.messages import list_names
+from mpidl.base.patches import private
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.inspection import attributes_of, is_a, loaded, set_attribute
 from mpidl.comm import context as job
 from mpidl.errors import CheckpointError
-from mpidl.messages import list_names
-from mpidl.nn.torch.snapshot import codec
-from mpidl.nn.torch.snapshot.hidden import HiddenState
-from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item, undo_casts
-from mpidl.nn.torch.snapshot.known import KnownCode
-from mpidl.patches import private
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.gradients.tracking import is_lazy, optimized_tensors
 from mpidl.torch.resume.files import Entries
 from mpidl.torch.resume.sharded import ShardedTensors
 from mpidl.torch.resume.sources import has_state
 from mpidl.torch.saving import unwrap_module
-from mpidl.usercode import generators
-from mpidl.usercode.inspection import attributes_of, is_a, loaded, set_attribute
 
 
 def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:

@@ -8,9 +8,9 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from mpidl.environment import ACCEPT_RESTART
+from mpidl.base.environment import ACCEPT_RESTART
+from mpidl.base.usercode.inspection import plain_scalar
 from mpidl.errors import ConfigError
-from mpidl.usercode.inspection import plain_scalar
 
 Values = dict[str, list[float]]  # a number, or a tuple such as `betas`, by its label
 

@@ -23,15 +23,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.accelerator.checksums import HostChecksums
+from mpidl.adapter.snapshot.codec import Bytes, DonatedBytes
+from mpidl.base.accelerator.checksums import HostChecksums
+from mpidl.base.files.decoding import decode_msgpack
 from mpidl.checkpoint import loops
 from mpidl.checkpoint.snapshot.pieces import EDGE, ArrayPiece, Snapshot, distribute_pieces
 from mpidl.collectives.schedule import block_range
 from mpidl.comm import codec
 from mpidl.comm.context import Context
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.files.decoding import decode_msgpack
-from mpidl.nn.torch.snapshot.codec import Bytes, DonatedBytes
 from mpidl.optim import RunState
 from mpidl.torch.resume import sharded
 from mpidl.torch.values import join_tensors

@@ -9,7 +9,7 @@ import sys
 from types import FrameType
 from typing import Any
 
-from mpidl.usercode.loop_exit import is_leaving_loop
+from mpidl.base.usercode.loop_exit import is_leaving_loop
 
 _HAS_PROXY = sys.version_info >= (3, 13)  # `f_locals` writes through to the frame (PEP 667)
 _VARIABLE_KINDS = ("FAST", "NAME", "GLOBAL", "DEREF")

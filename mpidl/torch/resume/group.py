@@ -19,14 +19,14 @@ import torch
 import torch.distributed as c10d
 from numpy.typing import NDArray
 
+from mpidl.base.environment import CHANNEL
+from mpidl.base.log import logger
 from mpidl.comm import context as job
 from mpidl.comm import launcher, mpi, objects
 from mpidl.comm.binding import Cores
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.encryption import has_traffic, requested_scope
-from mpidl.environment import CHANNEL
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 
 _WAIT_SECONDS = 20.0  # after which other processes probably do not use State
 _PMI_RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from mpidl.environment import COMMIT_STEPS
+from mpidl.base.environment import COMMIT_STEPS
 from mpidl.errors import ConfigError
 
 

@@ -8,8 +8,8 @@ from weakref import WeakKeyDictionary
 
 from torch.utils.data import DataLoader
 
+from mpidl.base.messages import list_names
 from mpidl.errors import ConfigError
-from mpidl.messages import list_names
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.sources import UnclaimedStates, registered_loaders

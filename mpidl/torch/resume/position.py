@@ -15,6 +15,9 @@ from typing import Any, Generic, TypeVar
 
 import torch
 
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import Generators
+from mpidl.base.usercode.inspection import is_a, loaded
 from mpidl.errors import CheckpointError
 from mpidl.fleet.stopping import stops
 from mpidl.torch.batches.loader import SharedLoader
@@ -24,9 +27,6 @@ from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.resume import replay, sources
 from mpidl.torch.resume.variables import LoopVariables
-from mpidl.usercode import generators
-from mpidl.usercode.generators import Generators
-from mpidl.usercode.inspection import is_a, loaded
 
 T = TypeVar("T")
 

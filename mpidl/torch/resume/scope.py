@@ -18,17 +18,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.accelerator.gpus import current_gpu
-from mpidl.errors import CheckpointError
-from mpidl.nn.torch.snapshot import codec
-from mpidl.nn.torch.snapshot.inplace import restore_into
-from mpidl.nn.torch.snapshot.iterators import has_advanced, position_of
-from mpidl.nn.torch.snapshot.known import KnownCode, base_of
-from mpidl.torch.resume.changes import ValueKind, classify_value, digest_of, is_scalar, memory_key
-from mpidl.torch.resume.contents import LoopContents, explain_unsavable
-from mpidl.torch.resume.files import Entries
-from mpidl.torch.resume.sharded import ShardedTensors, replace_items
-from mpidl.usercode.inspection import (
+from mpidl.adapter.snapshot import codec
+from mpidl.adapter.snapshot.inplace import restore_into
+from mpidl.adapter.snapshot.iterators import has_advanced, position_of
+from mpidl.adapter.snapshot.known import KnownCode, base_of
+from mpidl.base.accelerator.gpus import current_gpu
+from mpidl.base.usercode.inspection import (
     ATOMS,
     ObjectView,
     container_base,
@@ -36,6 +31,11 @@ from mpidl.usercode.inspection import (
     is_function_or_class,
     size_of,
 )
+from mpidl.errors import CheckpointError
+from mpidl.torch.resume.changes import ValueKind, classify_value, digest_of, is_scalar, memory_key
+from mpidl.torch.resume.contents import LoopContents, explain_unsavable
+from mpidl.torch.resume.files import Entries
+from mpidl.torch.resume.sharded import ShardedTensors, replace_items
 
 Path = tuple[Any, ...]
 MAX_DEPTH = 6

@@ -16,8 +16,11 @@ from weakref import ref
 
 from torch.optim import Optimizer
 
-from mpidl.messages import list_names
-from mpidl.nn.torch.snapshot import codec
+from mpidl.adapter.snapshot import codec
+from mpidl.base.messages import list_names
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import Generators
+from mpidl.base.usercode.inspection import ObjectView, is_a
 from mpidl.torch.resume.changes import ValueKind, classify_value, is_scalar
 from mpidl.torch.resume.contents import LoopContents
 from mpidl.torch.resume.edits import OptimizerEdits
@@ -25,9 +28,6 @@ from mpidl.torch.resume.files import Entries
 from mpidl.torch.resume.frames import FrameReference, first_uses
 from mpidl.torch.resume.scope import LARGE, SavedVariables, Scope, ScopeRules, dotted
 from mpidl.torch.resume.sharded import ShardedTensors
-from mpidl.usercode import generators
-from mpidl.usercode.generators import Generators
-from mpidl.usercode.inspection import ObjectView, is_a
 
 # The prefixes of entries, and of the paths of generators
 PREFIX = "script's "

@@ -16,12 +16,12 @@ from typing import Any
 import torch
 
 from mpidl import checkpoint as ckpt
+from mpidl.adapter.snapshot.codec import Bytes
+from mpidl.adapter.tensors import host_bytes
+from mpidl.base.usercode.inspection import is_a, loaded
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Snapshot, distribute_pieces
 from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError
-from mpidl.nn.torch.snapshot.codec import Bytes
-from mpidl.nn.torch.tensors import host_bytes
-from mpidl.usercode.inspection import is_a, loaded
 
 PREFIX = "shard."
 _PACKAGE, _MARKER = "torch.distributed.tensor", "sharded tensor"

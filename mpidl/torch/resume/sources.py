@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from mpidl.accelerator.gpus import accelerator_kind, device_module
-from mpidl.nn.torch.snapshot import codec
+from mpidl.adapter.snapshot import codec
+from mpidl.base.accelerator.gpus import accelerator_kind, device_module
+from mpidl.base.usercode import generators
+from mpidl.base.usercode.generators import GPU, Generators
 from mpidl.torch.resume.frames import FrameReference, script_frame
-from mpidl.usercode import generators
-from mpidl.usercode.generators import GPU, Generators
 
 _loaders: list[weakref.ref[Any]] = []
 _unclaimed: list[weakref.ref[UnclaimedStates]] = []

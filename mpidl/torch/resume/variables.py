@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import reduce
 from typing import Any
 
+from mpidl.adapter.snapshot.inplace import restore_into, restore_item
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
 
 _NAMES = ("LOAD_DEREF", "LOAD_GLOBAL")
 _SYNTAX = ("RESUME", "COPY_FREE_VARS", "EXTENDED_ARG", "BUILD_TUPLE", "BUILD_LIST", "RETURN_VALUE")

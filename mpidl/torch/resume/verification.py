@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from torch import Tensor
 from torch.optim import Optimizer
 
-from mpidl.accelerator.checksums import HostChecksums, dense_tensor
+from mpidl.base.accelerator.checksums import HostChecksums, dense_tensor
 from mpidl.launch.observer import report_finding
 from mpidl.launch.verify.history import ORDER, FingerprintHistory, Matches, all_match
 from mpidl.launch.verify.script import active_verification

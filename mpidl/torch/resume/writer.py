@@ -17,14 +17,14 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.base.environment import TRIAL
+from mpidl.base.log import flush_logs, logger
+from mpidl.base.patches.private import before_thread_shutdown
 from mpidl.checkpoint import Snapshot, Writing, begin_writing
 from mpidl.checkpoint.snapshot.pieces import ALIGNMENT
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.loading.training import read_memory_limit
-from mpidl.environment import TRIAL
-from mpidl.log import flush_logs, logger
-from mpidl.patches.private import before_thread_shutdown
 from mpidl.torch.resume.group import GlooCommunicator
 
 SMALL = 1 << 20  # bytes of a checkpoint that is not worth a thread

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mpidl.files import prepare_partial, publish
+from mpidl.base.files import prepare_partial, publish
 
 CallbackState = dict[str, Any]  # the result of `ModelCheckpoint.state_dict`
 _PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")

@@ -21,17 +21,17 @@ import torch
 import torch.distributed as c10d
 
 from mpidl import launch
-from mpidl.accelerator.checksums import HostChecksums
-from mpidl.comm.signals import StopRequest
-from mpidl.errors import STOPPED, CheckpointError, ConfigError, MpidlError
-from mpidl.files import sharedfs, write_file
-from mpidl.files.outages import (
+from mpidl.adapter.snapshot import codec
+from mpidl.base.accelerator.checksums import HostChecksums
+from mpidl.base.files import sharedfs, write_file
+from mpidl.base.files.outages import (
     retrying,
 )
+from mpidl.base.log import logger
+from mpidl.base.patches.workers import shield_workers
+from mpidl.comm.signals import StopRequest
+from mpidl.errors import STOPPED, CheckpointError, ConfigError, MpidlError
 from mpidl.launch.identity import check_identity, record_checkpoint
-from mpidl.log import logger
-from mpidl.nn.torch.snapshot import codec
-from mpidl.patches.workers import shield_workers
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.verification import LoopVerification, NanWatch
 from mpidl.torch.trainers.damage import is_library_file_damaged, is_rank_file_damaged

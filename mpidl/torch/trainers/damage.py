@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 
+from mpidl.adapter.snapshot import codec
+from mpidl.base.files import sharedfs
 from mpidl.errors import UNDECODABLE, CheckpointError, errno_of
-from mpidl.files import sharedfs
-from mpidl.nn.torch.snapshot import codec
 
 ZIP_END = b"PK\x05\x06"  # begins the last record of a ZIP file
 ZIP_END_BYTES = 18  # follow it, and then a comment of less than 64 KiB

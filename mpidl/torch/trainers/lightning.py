@@ -19,12 +19,12 @@ from typing import Any
 
 import torch
 
-from mpidl.environment import ACCEPT_RESTART
+from mpidl.adapter.lightning.classes import lightning_bases
+from mpidl.base.environment import ACCEPT_RESTART
+from mpidl.base.files import partial_path, publish, remove_tree
+from mpidl.base.log import logger
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.files import partial_path, publish, remove_tree
 from mpidl.launch.verify.history import BEST_SCORES
-from mpidl.log import logger
-from mpidl.nn.torch.lightning.classes import lightning_bases
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.sources import has_state

@@ -7,15 +7,15 @@ from typing import Any
 
 import torch
 
-from mpidl.accelerator.checksums import dense_tensor
+from mpidl.adapter.snapshot.hidden import HiddenState
+from mpidl.base.accelerator.checksums import dense_tensor
+from mpidl.base.messages import list_names
+from mpidl.base.usercode import generators
 from mpidl.errors import ConfigError
 from mpidl.launch.verify.fingerprints import PendingDigest
-from mpidl.messages import list_names
-from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.torch.batches.resumable import resumable
 from mpidl.torch.resume import sources
 from mpidl.torch.resume.contents import require_saved
-from mpidl.usercode import generators
 
 
 class LocalState:

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mpidl.base.messages import list_names
 from mpidl.config.callbacks import CALLBACKS, callback_code
 from mpidl.errors import ConfigError, nearest
-from mpidl.messages import list_names
 from mpidl.models.weights.module import find_converted, find_module_source
 from mpidl.nn import Model
 
@@ -56,9 +56,9 @@ class ModuleCopy:
     def _copy_layer(self, layer: Any) -> None:
         import torch
 
-        from mpidl.nn.torch.device import device_of
-        from mpidl.nn.torch.tracking.attributes import Attributes, decode_state
-        from mpidl.nn.torch.tracking.factory import named_tensors
+        from mpidl.adapter.device import device_of
+        from mpidl.adapter.tracking.attributes import Attributes, decode_state
+        from mpidl.adapter.tracking.factory import named_tensors
 
         if self._module is None:
             self._module = layer.new_module()

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
+from mpidl.base.extras import load_extra
 from mpidl.comm import objects
 from mpidl.config.callbacks import CALLBACKS, TRACKERS
 from mpidl.data.custom.seeding import private_generators, stream_seed
 from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, MpidlError, nearest
-from mpidl.extras import load_extra
 from mpidl.optim import RunState
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task import Evaluation
@@ -53,7 +53,7 @@ def encode_callback_state(state: Any, title: str) -> bytes:
     if _is_plain(state):
         return _PLAIN + msgspec.msgpack.encode(state)
     load_extra("torch", "a callback state with more than numbers, strings, lists and dicts")
-    from mpidl.nn.torch.snapshot import codec
+    from mpidl.adapter.snapshot import codec
 
     return _TYPED + codec.encode(state, title).tobytes()
 
@@ -66,7 +66,7 @@ def decode_callback_state(data: bytes, title: str) -> Any:
     """
     if data.startswith(_TYPED):
         load_extra("torch", f"the saved state of {title}")
-        from mpidl.nn.torch.snapshot import codec
+        from mpidl.adapter.snapshot import codec
 
         return codec.decode(np.frombuffer(data[1:], np.uint8), title)
     try:

@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from mpidl.nn.torch.snapshot.walk import display_name
-from mpidl.nn.torch.tracking.attributes import Attributes
-from mpidl.patches.replace import MODULE_TRAIN
+from mpidl.adapter.snapshot.walk import display_name
+from mpidl.adapter.tracking.attributes import Attributes
+from mpidl.base.patches.replace import MODULE_TRAIN
 
 
 class ChangeWatch:

@@ -8,21 +8,21 @@ from typing import Any
 
 import numpy as np
 
-from mpidl import augment as augmentations  # loads its submodules on first use
-from mpidl.augment import AugmentConfig
+from mpidl.assembly.build import add_patch_shape
+from mpidl.assembly.inputs import Inputs
 from mpidl.backend import Array, Workspace, accumulator
 from mpidl.backend.contract.augment import Drawn
 from mpidl.backend.plain.basic import philox_words
 from mpidl.config import ModelConfig
 from mpidl.data import Batch
+from mpidl.data import augment as augmentations  # loads its submodules on first use
+from mpidl.data.augment import AugmentConfig
 from mpidl.data.frames import FrameChoice
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.volumes import VaryingPatches, VolumeReader
 from mpidl.errors import ConfigError
-from mpidl.modeling.build import add_patch_shape
-from mpidl.modeling.inputs import Inputs
 from mpidl.task.spec import CUSTOM_LOSS
 from mpidl.train.feed.teacher import Teacher
 from mpidl.train.step.engine import MicroBatch

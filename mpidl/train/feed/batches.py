@@ -7,15 +7,15 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
+from mpidl.assembly.inputs import Inputs
+from mpidl.base.usercode.python_state import PythonState
 from mpidl.comm.context import Context
 from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.loading.loader import endless_batches
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.gc_control import COLLECTOR
-from mpidl.modeling.inputs import Inputs
 from mpidl.step import passes_per_rank
 from mpidl.train.step.engine import MicroBatch, StepBatch
-from mpidl.usercode.python_state import PythonState
 
 if TYPE_CHECKING:
     from mpidl.train.feed.augmentation import AugmentedInputs

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import combinations
 
+from mpidl.assembly.datasets import check_length
+from mpidl.base.log import logger
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.custom.dataset import CustomDataset
@@ -23,8 +25,6 @@ from mpidl.data.custom.hashes import (
 )
 from mpidl.data.custom.reader import CustomReader
 from mpidl.errors import DataError
-from mpidl.log import logger
-from mpidl.modeling.datasets import check_length
 
 _REMEDY = (
     "sort lists of files and sets of names, keep no state between reads, and draw random numbers "

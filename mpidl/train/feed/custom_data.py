@@ -9,6 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.datasets import check_supported, open_reader, open_split
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.data.custom.hashes import Contents, count_common_streams
@@ -17,9 +20,6 @@ from mpidl.data.custom.reader import CustomReader
 from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError
-from mpidl.files.decoding import decode_json
-from mpidl.log import logger
-from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.storage import choose_protection, read_bytes, write_output
 from mpidl.train.feed.comparison import compare_reads, describe_overlaps, hash_contents
 from mpidl.train.feed.data_sets import SOURCE

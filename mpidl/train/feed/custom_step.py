@@ -9,13 +9,13 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.assembly.custom.batches import field_collator
+from mpidl.assembly.inputs import Inputs
 from mpidl.config import Config
 from mpidl.data import Batch, Loader
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.loading.custom import CollatedBatch
 from mpidl.data.loading.validate import check_values
-from mpidl.modeling.custom.batches import field_collator
-from mpidl.modeling.inputs import Inputs
 from mpidl.train.feed.batches import Feed
 
 PLACEHOLDER_SAMPLES = 2  # batch norm rejects a single sample

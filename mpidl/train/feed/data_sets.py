@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
+from mpidl.comm.fault.flight import FOLDER
 from mpidl.config import Config, DataConfig
 from mpidl.config.sections import Split
 from mpidl.data.admission import DataAccess, check_opened, readers_of, verify_datasets
@@ -24,8 +26,6 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
-from mpidl.fault.flight import FOLDER
-from mpidl.log import logger
 from mpidl.task import InputSpec
 
 if TYPE_CHECKING:
@@ -210,7 +210,7 @@ class DataSets:
             self.held_out[split] = custom = self._custom[split]
             if spec is not None:
                 with context.fail_together(f"reading {custom.dataset.name}"):
-                    from mpidl.modeling.datasets import describe_for
+                    from mpidl.assembly.datasets import describe_for
 
                     describe_for(custom, spec)
             return custom

@@ -17,11 +17,11 @@ from itertools import islice
 import msgspec
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.config.plan import RunPlan
 from mpidl.data.loading.drawing import apportion
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn import GradientsReady
 from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.train.feed.batches import Feed
@@ -75,7 +75,7 @@ class Speedometer(Observer):
     """Measure this rank's compute time per sample, excluding time spent waiting for other ranks."""
 
     def __init__(self, strategy: AnyStrategy) -> None:
-        from mpidl.performance.slowness import NodeLoad
+        from mpidl.report.performance.slowness import NodeLoad
 
         self._samples: deque[float] = deque(maxlen=KEPT)
         self._steps = 0
@@ -108,7 +108,7 @@ class Speedometer(Observer):
 
     def report(self) -> SpeedReport:
         """Return the median time per sample since the previous report."""
-        from mpidl.performance.slowness import NodeLoad
+        from mpidl.report.performance.slowness import NodeLoad
 
         seconds = float(np.median(self._samples)) if self._samples else math.nan
         self._samples.clear()

@@ -11,7 +11,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.build import build_for_data
+from mpidl.assembly.frozen import as_saved, read_external
+from mpidl.assembly.inputs import Inputs, Scale, warn_of_other_grids
+from mpidl.assembly.python_state import load_python_state
+from mpidl.assembly.samples import offer_samples
 from mpidl.backend import Array, Ops
+from mpidl.base.log import logger
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.settings import read_stored_config, reject_hand_built
 from mpidl.comm.context import Context
@@ -21,12 +27,6 @@ from mpidl.data.admission import DataAccess, manifest_digest
 from mpidl.data.schema.axes import channel_shape
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.log import logger
-from mpidl.modeling.build import build_for_data
-from mpidl.modeling.frozen import as_saved, read_external
-from mpidl.modeling.inputs import Inputs, Scale, warn_of_other_grids
-from mpidl.modeling.python_state import load_python_state
-from mpidl.modeling.samples import offer_samples
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.layers.skip_path import outer_dtype

@@ -10,8 +10,12 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from mpidl.base.files import remove_tree
+from mpidl.base.log import logger
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.comm.context import Context
+from mpidl.comm.fault.flight import prune_jobs
+from mpidl.comm.fault.recorder import Recorder, open_recorder
 from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
 from mpidl.errors import (
@@ -24,10 +28,6 @@ from mpidl.errors import (
     outage_code,
     wrap,
 )
-from mpidl.fault.flight import prune_jobs
-from mpidl.fault.recorder import Recorder, open_recorder
-from mpidl.files import remove_tree
-from mpidl.log import logger
 from mpidl.optim import RunState
 from mpidl.report.confusion import MAX_CLASSES, Confusion, write_confusion
 from mpidl.sync import SynchronousStrategy

@@ -18,8 +18,8 @@ from mpidl.sync import StepScalars
 from mpidl.task import Evaluation
 
 if TYPE_CHECKING:
-    from mpidl.privacy.steps import PrivateSteps
     from mpidl.report.comparison import BaselineComparison
+    from mpidl.train.privacy.steps import PrivateSteps
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import time
 
-from mpidl.fault.injection import LOUD, Injector
-from mpidl.log import logger
+from mpidl.base.log import logger
+from mpidl.comm.fault.injection import LOUD, Injector
 from mpidl.sync import StepScalars
 from mpidl.train.observers.events import Observer, RunResult
 

@@ -8,13 +8,13 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mpidl.base.files.lock import has_lost_lock
+from mpidl.base.log import logger
 from mpidl.comm import losses
 from mpidl.errors import PlatformError, wrap
-from mpidl.files.lock import has_lost_lock
-from mpidl.log import logger
-from mpidl.observe.metrics import MetricsLog, read_metrics
-from mpidl.observe.progress import Progress
 from mpidl.report.charts import plot_run
+from mpidl.report.metrics import MetricsLog, read_metrics
+from mpidl.report.progress import Progress
 from mpidl.task import format_metric
 from mpidl.task.metrics import format_loss
 from mpidl.train.observers.events import (
@@ -27,7 +27,7 @@ from mpidl.train.observers.events import (
 )
 
 if TYPE_CHECKING:
-    from mpidl.privacy.steps import PrivateSteps
+    from mpidl.train.privacy.steps import PrivateSteps
 
 METRICS = "metrics.jsonl"
 

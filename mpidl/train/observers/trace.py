@@ -17,14 +17,14 @@ from pathlib import Path
 from time import monotonic, monotonic_ns
 from typing import Any
 
+from mpidl.base.files import write_file
+from mpidl.base.files.outages import retry_io
+from mpidl.base.log import logger
 from mpidl.comm import journal, objects, phases
 from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context, clock_offset
 from mpidl.errors import ConfigError
-from mpidl.files import write_file
-from mpidl.files.outages import retry_io
-from mpidl.log import logger
-from mpidl.observe.perfetto import Slice, encode_trace
+from mpidl.report.perfetto import Slice, encode_trace
 from mpidl.train.observers.events import Observer, RunResult, RunStart, StepRecord
 
 MAX_STEPS = 10_000  # steps

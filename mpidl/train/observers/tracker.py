@@ -16,15 +16,15 @@ from typing import IO, Any
 
 import msgspec
 
+from mpidl.base.extras import load_extra
+from mpidl.base.files import write_file
+from mpidl.base.log import logger
 from mpidl.comm import losses
 from mpidl.config import Config
 from mpidl.config.callbacks import CALLBACKS, TRACKERS
-from mpidl.extras import load_extra
-from mpidl.files import write_file
-from mpidl.log import logger
-from mpidl.observe.trackers import follow
-from mpidl.observe.trackers.clients import Outcome, TrackerSpec
 from mpidl.options import Place, full_names
+from mpidl.report.trackers import follow
+from mpidl.report.trackers.clients import Outcome, TrackerSpec
 from mpidl.train.observers.events import Observer, RunResult, RunStart
 
 

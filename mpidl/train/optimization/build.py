@@ -6,13 +6,13 @@ import math
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
+from mpidl.assembly.build import build_optimizer
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.config.plan import RunPlan
 from mpidl.errors import ConfigError, nearest
-from mpidl.log import logger
-from mpidl.modeling.build import build_optimizer
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import LearningRate, OneCycle, Optimizer, Plateau, RunState, Schedule
@@ -24,7 +24,7 @@ from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.engine import TrainingStep
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.module import TorchModule
+    from mpidl.adapter.module import TorchModule
     from mpidl.train.optimization.ema import WeightAverage
     from mpidl.train.optimization.module_optimizers import ModuleOptimizers
 
@@ -169,7 +169,7 @@ def build_ema(
 
 
 def _configures_optimizers(modules: list[Any]) -> bool:
-    from mpidl.nn.torch.lightning.classes import defines
+    from mpidl.adapter.lightning.classes import defines
 
     return any(defines(module, "configure_optimizers") for module in modules)
 
@@ -184,7 +184,7 @@ def _build_for_module(config: Config, layer: TorchModule, strategy: AnyStrategy)
 
     With ZeRO it has the rule of the module's optimizer. Otherwise it only records the gradients.
     """
-    from mpidl.nn.torch.optim import BoundOptimizers
+    from mpidl.adapter.optim import BoundOptimizers
     from mpidl.train.optimization.module_optimizers import GradientRecorder
     from mpidl.train.optimization.sharded import find_sharded_rule
     from mpidl.train.step.custom.evaluation import describe_run

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
 from mpidl.config import OptimConfig
 from mpidl.errors import ConfigError
-from mpidl.log import logger
-from mpidl.messages import list_names
 from mpidl.nn import FlatParameters
 from mpidl.nn.frozen import check_patterns, is_selected
 from mpidl.nn.specs import ParameterSpec

@@ -6,13 +6,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from mpidl.assembly.evaluate import TermSums
 from mpidl.backend import Array, StepRate
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
 from mpidl.checkpoint.file.format import EVALUATION_WEIGHTS
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, is_memory_error, nearest, wrap
-from mpidl.log import logger
-from mpidl.messages import list_names
-from mpidl.modeling.evaluate import TermSums
 from mpidl.nn.rows import TableRows
 from mpidl.optim import Optimizer, RunState
 from mpidl.step import EPOCH_MEAN, StepContext, activate
@@ -21,7 +21,7 @@ from mpidl.task import Evaluation
 from mpidl.train.evaluator import Evaluator
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.optim import BoundOptimizers, ChangedRun, SchedulerConfig
+    from mpidl.adapter.optim import BoundOptimizers, ChangedRun, SchedulerConfig
 
 _CONFIGURING = ("model.", "checkpoint.accept_changes")  # may change `configure_optimizers`
 _LENGTH = {"train.epochs", "train.steps", "data.epoch_samples", "data.weights", "data.balance"}
@@ -88,7 +88,7 @@ class ModuleOptimizers:
         then.
         """
         if self._bound is None or self._bound.module is not self._layer.module:
-            from mpidl.nn.torch.optim import BoundOptimizers
+            from mpidl.adapter.optim import BoundOptimizers
 
             with self._context.fail_together("configure_optimizers"), activate(self._position):
                 self._bound = BoundOptimizers(self._layer)
@@ -260,7 +260,7 @@ class ModuleOptimizers:
             changed: The settings that differ from the checkpoint's.
             step: The step of the checkpoint.
         """
-        from mpidl.nn.torch.optim import ChangedRun
+        from mpidl.adapter.optim import ChangedRun
 
         has_new_model = any(name.startswith(_CONFIGURING) for name in changed)
         if has_new_model or not _LENGTH.isdisjoint(changed):

@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
+from mpidl.base.patches.private import runs_own_hooks
 from mpidl.optim import SGD, Adam, AdamW, Optimizer, ParameterGroup
-from mpidl.patches.private import runs_own_hooks
 
 _RULES: dict[type, type[Optimizer]] = {
     torch.optim.SGD: SGD,

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from mpidl.base.log import logger
 from mpidl.config import Config, OptimConfig
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH, is_selected
 from mpidl.nn.rows import SparseTables, describe_dense_cost
@@ -19,7 +19,7 @@ from mpidl.task import Task
 from mpidl.train.optimization.build import find_configuring_layer
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.binding.tables import TableUse
+    from mpidl.adapter.binding.tables import TableUse
 
 STRATEGIES = ("allreduce", "hogwild", "parameter_server")
 
@@ -65,7 +65,7 @@ def _find_uses(model: Model) -> dict[str, TableUse]:
     uses = {}
     for layer in model.layers:
         if layer.kind == TORCH and hasattr(layer, "module"):
-            from mpidl.nn.torch.binding.tables import find_sparse_embeddings
+            from mpidl.adapter.binding.tables import find_sparse_embeddings
 
             for name, use in find_sparse_embeddings(layer.module, model.parameters.dtype).items():
                 uses[f"{layer.name}.{name}"] = use

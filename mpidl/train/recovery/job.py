@@ -11,17 +11,18 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from mpidl.base.log import logger, route_messages
 from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, hand_over
-from mpidl.comm import mpi, objects, phases, watchdog
+from mpidl.comm import mpi, objects, phases
 from mpidl.comm.context import Context, init
+from mpidl.comm.fault.limits import start_watchdog
+from mpidl.comm.hangs import watchdog
 from mpidl.config import Config, SyncConfig
 from mpidl.config.features import RunFeatures, describe_encryption
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.errors import CheckpointError
-from mpidl.fault.limits import start_watchdog
-from mpidl.log import logger, route_messages
 from mpidl.optim import RunState
 from mpidl.options import Place
 from mpidl.sync import AsynchronousStrategy
@@ -32,7 +33,7 @@ from mpidl.train.state.position import Position
 from mpidl.train.trainer import Trainer
 
 if TYPE_CHECKING:
-    from mpidl.fault.pool import LostRanks
+    from mpidl.comm.fault.pool import LostRanks
 
 T = TypeVar("T")
 
@@ -61,7 +62,7 @@ class Make(Protocol):
 
 
 class TrainingJob(Generic[T]):
-    """A training run that survives rank failures. Implements `mpidl.fault.survive.Work`.
+    """A training run that survives rank failures. Implements `mpidl.comm.fault.survive.Work`.
 
     Args:
         config: The run configuration for the initial number of ranks.
@@ -109,7 +110,7 @@ class TrainingJob(Generic[T]):
             return self.train(context, None)
         fault, parallel = self._config.fault, self._config.parallel
         RunFeatures(self._config).check(describe_encryption(context), agreed=True)
-        from mpidl.fault.survive import check_reported, survive
+        from mpidl.comm.fault.survive import check_reported, survive
 
         check_reported(fault, context)
         parallel = parallel.over(context.size - fault.spares)  # as it is divided at first

@@ -5,6 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files.outages import (
+    retrying,
+)
 from mpidl.checkpoint.retention import (
     link_final_as_best,
     warn_if_best_is_lost,
@@ -12,9 +15,6 @@ from mpidl.checkpoint.retention import (
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
-from mpidl.files.outages import (
-    retrying,
-)
 from mpidl.train.assemble import Parts
 from mpidl.train.state.position import Position
 

@@ -14,22 +14,22 @@ import numpy as np
 from msgspec.structs import replace
 
 import mpidl
+from mpidl.assembly.build import rebuild_for_data
+from mpidl.assembly.python_state import changed_attributes, modules_of
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
+from mpidl.base.usercode.code import is_code
 from mpidl.checkpoint import Meta
 from mpidl.config import Config, build_config
 from mpidl.config.changes import SettingChange, list_changes
 from mpidl.config.load import read_stored_record
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError
-from mpidl.log import logger
-from mpidl.messages import list_names
-from mpidl.modeling.build import rebuild_for_data
-from mpidl.modeling.python_state import changed_attributes, modules_of
 from mpidl.nn import Model
 from mpidl.optim import RunState
 from mpidl.options import Place, full_names
 from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
-from mpidl.usercode.code import is_code
 
 ACCEPT = "checkpoint.accept_changes"
 MAX_COMPARED = 1 << 28  # values; two more copies of a larger model may not fit into memory
@@ -156,7 +156,7 @@ def _find_replaced(
 
 def _construct(config: Config, task: Task) -> Model:
     if task.spec.task == CUSTOM:
-        from mpidl.modeling.custom.build import build_step_model
+        from mpidl.assembly.custom.build import build_step_model
 
         model = build_step_model(config.model, NumpyOps())
     else:

@@ -8,18 +8,18 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.assembly.python_state import describe_module_call
+from mpidl.base.log import logger
+from mpidl.base.usercode.module_call import ModuleCall
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.sources.grids.target_axes import link_target_axes
 from mpidl.data.sources.layout.skipped_steps import SKIP
 from mpidl.data.storage.described.origins_file import find_origins
-from mpidl.log import logger
-from mpidl.modeling.python_state import describe_module_call
 from mpidl.task import InputSpec
 from mpidl.task.spec import CUSTOM, StepData
 from mpidl.train.assemble import Parts
-from mpidl.usercode.module_call import ModuleCall
 
 BLOCK = 1 << 20  # windows whose times are unpacked at once
 RARE = 0.1  # the largest fraction of the steps that can be missing rows

@@ -9,18 +9,18 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from mpidl.base.files.outages import retrying
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
+from mpidl.base.usercode.code import is_code
 from mpidl.checkpoint import Meta, list_checkpoints
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.config import Config
 from mpidl.config.load import read_stored_record
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.files.outages import retrying
-from mpidl.log import logger
-from mpidl.messages import list_names
 from mpidl.train.feed.data_sets import DataSets
 from mpidl.train.state.changes import flatten_settings, list_usual_settings
-from mpidl.usercode.code import is_code
 
 DATASETS = ("data.train", "data.validation", "data.test")
 # The sections and settings that cannot change a weight before the first validation

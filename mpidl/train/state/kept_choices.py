@@ -14,6 +14,13 @@ from msgspec.structs import asdict, replace
 
 import mpidl
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.matching import list_label_orders
+from mpidl.assembly.normalization import may_take_pretrained
+from mpidl.base.files import write_value
+from mpidl.base.files.decoding import decode_tree
+from mpidl.base.log import logger
+from mpidl.base.usercode.code import is_code
+from mpidl.base.usercode.stored_models import StoredModel, using_stored
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context
@@ -25,12 +32,7 @@ from mpidl.data import Field
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.data.schema.grid_comparison import compare_grids
 from mpidl.errors import CheckpointError, MpidlError
-from mpidl.files import write_value
-from mpidl.files.decoding import decode_tree
-from mpidl.log import logger
 from mpidl.migrations.model_options_14 import ADDED
-from mpidl.modeling.matching import list_label_orders
-from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.defaults import as_option
 from mpidl.options import Positive
 from mpidl.task import InputSpec
@@ -39,8 +41,6 @@ from mpidl.task.rounding import keep_saved_rounding
 from mpidl.task.spec import Shape
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.micro_batches import with_micro_batches
-from mpidl.usercode.code import is_code
-from mpidl.usercode.stored_models import StoredModel, using_stored
 
 # Errors of reading a saved run's settings. Restoring the run reports them.
 _UNREADABLE = MpidlError, OSError, KeyError, TypeError, msgspec.DecodeError

@@ -8,6 +8,9 @@ from itertools import count
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files import remove_tree
+from mpidl.base.log import logger
+from mpidl.base.messages import MessageText, Option, SettingName
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.retention import (
     PROVISIONAL,
@@ -17,9 +20,6 @@ from mpidl.checkpoint.retention import (
 from mpidl.errors import (
     ConfigError,
 )
-from mpidl.files import remove_tree
-from mpidl.log import logger
-from mpidl.messages import MessageText, Option, SettingName
 from mpidl.report.stored import RESULT_FILES
 from mpidl.train.observers.metrics import METRICS
 

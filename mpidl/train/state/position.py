@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.data.loading.training import UNEVEN, count_class_samples
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, nearest
-from mpidl.log import logger
 from mpidl.task import AUTO, Evaluation
 from mpidl.train.assemble import Parts
 from mpidl.train.evaluator import log_direction

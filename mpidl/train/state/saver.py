@@ -18,6 +18,21 @@ from msgspec.structs import replace as replace_fields
 
 import mpidl
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.python_state import (
+    SECTION,
+    forget_initial_values,
+    is_python_state,
+    load_python_state,
+)
+from mpidl.base.files import sync, write_file
+from mpidl.base.files.lock import has_lost_lock, verify_lock
+from mpidl.base.files.outages import (
+    retrying,
+)
+from mpidl.base.log import logger
+from mpidl.base.usercode.code import SHIPPED, is_code
+from mpidl.base.usercode.copies import keep_earlier_copy, write_copies
+from mpidl.base.usercode.stored_models import StoredModel, find_pretrained_names, store_models
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
@@ -38,19 +53,7 @@ from mpidl.errors import (
     find_errno,
     outage_code,
 )
-from mpidl.files import sync, write_file
-from mpidl.files.lock import has_lost_lock, verify_lock
-from mpidl.files.outages import (
-    retrying,
-)
-from mpidl.log import logger
 from mpidl.migrations.recovery.first_release import FirstReleaseRun
-from mpidl.modeling.python_state import (
-    SECTION,
-    forget_initial_values,
-    is_python_state,
-    load_python_state,
-)
 from mpidl.optim import RunState, Stateful
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
@@ -66,9 +69,6 @@ from mpidl.train.state.output_folder import prepare_folder
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
 from mpidl.train.step.skips import SkippedUpdates
-from mpidl.usercode.code import SHIPPED, is_code
-from mpidl.usercode.copies import keep_earlier_copy, write_copies
-from mpidl.usercode.stored_models import StoredModel, find_pretrained_names, store_models
 
 
 class Saver:
@@ -151,7 +151,7 @@ class Saver:
         module = getattr(self.model.layers[0], "module", None)
         self._pretrained = store_models(find_pretrained_names(module) if module is not None else ())
         if module is not None and "transformers" in sys.modules:
-            from mpidl.modeling.chat_template import trains_with_template
+            from mpidl.assembly.chat_template import trains_with_template
             from mpidl.train.feed.custom_step import CustomStepFeed
 
             feed = self._parts.feed

@@ -17,7 +17,7 @@ from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.shared_state import SharedState
 
 if TYPE_CHECKING:
-    from mpidl.privacy.steps import PrivateSteps
+    from mpidl.train.privacy.steps import PrivateSteps
 
 MicroBatch = tuple[Array, Array]  # inputs (n, ...) and targets (n, ...), on the device
 PendingResult = Callable[[], StepScalars]  # waits for a step; returns its result or raises

@@ -10,11 +10,11 @@ from typing import Any
 
 from numpy.typing import DTypeLike
 
+from mpidl.assembly.model_parallel import RankSamples
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
-from mpidl.modeling.model_parallel import RankSamples
 from mpidl.nn import Loss, LossResult, Model, ModelBackward
 from mpidl.nn.ownership import borrowing
 from mpidl.optim import Optimizer

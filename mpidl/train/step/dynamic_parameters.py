@@ -17,10 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
+from mpidl.base.log import logger
+from mpidl.base.messages import list_names
 from mpidl.collectives import Group, all_reduce
 from mpidl.errors import ConfigError
-from mpidl.log import logger
-from mpidl.messages import list_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.usage import ATOL, RTOL, ParameterChange, ParameterUsage, Tracking
 from mpidl.optim import EMA, Optimizer, RunState

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from mpidl.base.messages import MessageText, SettingName
 from mpidl.errors import BackendError, is_memory_error
-from mpidl.messages import MessageText, SettingName
 from mpidl.models.summary import sum_rows, summarize
 from mpidl.nn import Model
 

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from mpidl.base.log import logger
 from mpidl.collectives import Group, all_reduce
-from mpidl.log import logger
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.runtime import Activations
 

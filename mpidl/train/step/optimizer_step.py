@@ -13,8 +13,8 @@ from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 
 if TYPE_CHECKING:
-    from mpidl.privacy.steps import GaussianNoise
     from mpidl.sync.asynchronous.parameter_server import ParameterServer
+    from mpidl.train.privacy.steps import GaussianNoise
 
 
 def sums_on_servers(strategy: AnyStrategy) -> TypeGuard[ParameterServer]:

@@ -21,7 +21,7 @@ from mpidl.nn.runtime import Activations
 from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache, find_capture_obstacle, located
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.lean import LeanPasses
+    from mpidl.adapter.lean import LeanPasses
 
 
 @dataclass(frozen=True)
@@ -129,7 +129,7 @@ class MicroBatchRunner:
         return result
 
     def _find_lean_passes(self) -> LeanPasses | None:
-        from mpidl.nn.torch.lean import LeanPasses, find_lean_module
+        from mpidl.adapter.lean import LeanPasses, find_lean_module
 
         layer = find_lean_module(self.model)
         return None if layer is None else LeanPasses(layer, self.loss)

@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.python_state import SECTION, PythonReplicas, average_statistics
 from mpidl.backend import Array
 from mpidl.collectives import Group
 from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
-from mpidl.modeling.python_state import SECTION, PythonReplicas, average_statistics
 from mpidl.nn import Model
 from mpidl.nn.ranks import connect_runtime
 from mpidl.optim import RunState

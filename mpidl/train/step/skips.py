@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 
 from mpidl.backend import Array
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.errors import NumericsError
-from mpidl.log import logger
 from mpidl.optim import RunState
 from mpidl.sync import StepScalars
 from mpidl.train.step.engine import TrainingStep

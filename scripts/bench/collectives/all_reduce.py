@@ -13,9 +13,9 @@ from contenders import make_contenders
 import mpidl  # noqa: F401  (MPI before anything else)
 from mpidl.collectives.group import get_complete_group
 from mpidl.comm.context import init
-from mpidl.observe.plot import plot_collectives
-from mpidl.observe.table import markdown_table
-from mpidl.performance import bench
+from mpidl.report.performance import bench
+from mpidl.report.plot import plot_collectives
+from mpidl.report.table import markdown_table
 
 
 def main() -> None:

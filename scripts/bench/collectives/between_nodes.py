@@ -25,6 +25,7 @@ from contenders import make_contenders
 from torch import nn
 
 import mpidl.torch
+from mpidl.adapter.module import TorchModule
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.dispatch import choose
@@ -33,10 +34,9 @@ from mpidl.comm import objects
 from mpidl.comm.context import Context, init
 from mpidl.nn import Dense, Model, MSELoss
 from mpidl.nn.layer import ShapePreserving
-from mpidl.nn.torch.module import TorchModule
-from mpidl.observe.table import markdown_table
 from mpidl.optim import SGD
-from mpidl.performance.measure import Call, usable_algorithms
+from mpidl.report.performance.measure import Call, usable_algorithms
+from mpidl.report.table import markdown_table
 from mpidl.sync import AllReduce, RunInfo
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mpidl.collectives import Group, all_reduce
-from mpidl.performance import bench
+from mpidl.report.performance import bench
 
 
 def make_contenders(group: Group, names: Iterable[str]) -> dict[str, bench.Contender]:

@@ -21,7 +21,7 @@ def connect(group: Any) -> None:
 
 
 def all_reduce(buffer: Any) -> Callable[[], None]:
-    """The all-reduce of a NumPy array, in place (a contender of mpidl.performance.bench)."""
+    """The all-reduce of a NumPy array, in place (a contender of mpidl.report.performance.bench)."""
     tensor = torch.from_numpy(buffer)
     return lambda: torch.distributed.all_reduce(tensor)
 

@@ -13,8 +13,8 @@ from functools import partial
 
 from mpidl.collectives.group import get_complete_group
 from mpidl.comm.context import init
-from mpidl.observe.table import markdown_table
-from mpidl.performance.measure import time_interleaved
+from mpidl.report.performance.measure import time_interleaved
+from mpidl.report.table import markdown_table
 
 Steps = dict[str, Callable[[], None]]  # the first does not communicate
 LAYERS = 4

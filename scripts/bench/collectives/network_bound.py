@@ -22,9 +22,9 @@ from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.ring import ring
 from mpidl.comm.context import init
 from mpidl.compression import create
-from mpidl.observe.table import markdown_table
-from mpidl.performance.cost import predict
-from mpidl.performance.measure import measure_machine, time_interleaved
+from mpidl.report.performance.cost import predict
+from mpidl.report.performance.measure import measure_machine, time_interleaved
+from mpidl.report.table import markdown_table
 
 
 def main() -> None:

@@ -31,7 +31,7 @@ from mpidl.comm.context import Context, init
 from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.trainer import Trainer
 

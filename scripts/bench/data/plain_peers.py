@@ -22,9 +22,9 @@ from pathlib import Path
 import numpy as np
 
 import mpidl
+from mpidl.base.files import sync, sync_tree
 from mpidl.data.staging.stage import stage
 from mpidl.data.storage.locations import StageConfig
-from mpidl.files import sync, sync_tree
 
 ROUNDS = int(os.environ.get("ROUNDS", "7"))
 VOLUMES = (12, 128, 128, 128, 4), "i2"

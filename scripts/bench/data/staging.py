@@ -24,7 +24,7 @@ from mpidl.comm.context import Context, init
 from mpidl.data.staging.stage import stage
 from mpidl.data.staging.store import describe_original
 from mpidl.data.storage.locations import StageConfig, open_file_source
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 
 def main() -> None:

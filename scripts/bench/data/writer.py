@@ -25,8 +25,8 @@ import numpy as np
 
 import mpidl
 from mpidl import data
+from mpidl.base.files import sync
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.files import sync
 
 GRID = (256, 256, 256)
 ROUNDS = int(os.environ.get("ROUNDS", "5"))

@@ -17,8 +17,8 @@ from pathlib import Path
 import numpy as np
 
 import mpidl
+from mpidl.base.files import sync
 from mpidl.comm.objects import largest
-from mpidl.files import sync
 
 ROUNDS = int(os.environ.get("ROUNDS", "3"))
 ENVIRONMENT = dict(os.environ)  # before MPI adds the variables of this process

@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 from pairs import clear_output, compare, in_temporary_folder, job, measure, print_head
 
-from mpidl.files import sync
+from mpidl.base.files import sync
 from mpidl.torch import State
 
 FILE = Path("out/checkpoint.pt")

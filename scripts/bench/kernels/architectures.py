@@ -24,11 +24,11 @@ import torch
 from families import LR, Contest, Step, as_tensor, choose_fastest, measure
 from known_models import ARCHITECTURES
 
+from mpidl.adapter.memory import keep_memory
 from mpidl.comm.context import init
 from mpidl.nn import CrossEntropy
-from mpidl.nn.torch.memory import keep_memory
-from mpidl.observe.table import markdown_table
 from mpidl.optim import Adam
+from mpidl.report.table import markdown_table
 from mpidl.sync import AllReduce
 from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, TrainingStep
 

@@ -31,12 +31,12 @@ from torch._dynamo.exc import BackendCompilerFailed
 from torch.nn import functional as F
 
 import mpidl  # noqa: F401  (MPI before anything else)
+from mpidl.adapter.memory import keep_memory
 from mpidl.backend import create_ops
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Model, MSELoss, from_torch
-from mpidl.nn.torch.memory import keep_memory
-from mpidl.observe.table import markdown_table
 from mpidl.optim import Adam
+from mpidl.report.table import markdown_table
 
 sys.path.append(str(Path(__file__).parents[1] / "step"))
 

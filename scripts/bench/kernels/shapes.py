@@ -22,10 +22,10 @@ from families import FORMATS, measure
 from torch import nn
 
 from mpidl import nn as layers
+from mpidl.adapter.memory import keep_memory
 from mpidl.backend import create_ops
 from mpidl.nn.ownership import borrowing
-from mpidl.nn.torch.memory import keep_memory
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 SLOW = 1.25  # shapes that take longer than this, relative to PyTorch, are listed
 CHANNELS = 1, 3, 5, 8, 12, 16, 17, 24, 32, 33, 48, 50, 64, 96, 100, 128, 192, 256, 384, 512

@@ -28,8 +28,8 @@ from surrogate_models import Surrogate, build_mpidl, build_torch, draw_samples
 
 import mpidl
 from mpidl.nn import MSELoss
-from mpidl.observe.table import markdown_table
 from mpidl.optim import Adam
+from mpidl.report.table import markdown_table
 
 Call = Callable[[], object]
 DTYPES = "float32", "float64"

@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 from turns import compare, run_command
 
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 DDP = """import numpy as np, torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset

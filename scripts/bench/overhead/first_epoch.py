@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset
 from turns import compare, run_command
 
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 from mpidl.torch import ShardDataset
 
 WORKLOADS = {  # shape, batch size

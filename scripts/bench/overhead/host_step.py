@@ -17,7 +17,7 @@ from tiny import Net
 from turns import compare
 
 import mpidl
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 BATCH = 16
 STEPS = 100

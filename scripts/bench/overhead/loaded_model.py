@@ -15,7 +15,7 @@ from turns import compare
 
 import mpidl
 from mpidl.nn import Dense, Model
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 CALLS = 500
 

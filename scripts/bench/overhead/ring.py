@@ -17,7 +17,7 @@ import mpidl
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.group import get_complete_group
 from mpidl.comm import journal
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 CALLS = {8: 400, 1 << 10: 400, 16 << 10: 200, 256 << 10: 60, 4 << 20: 16}  # by bytes
 

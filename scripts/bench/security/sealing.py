@@ -31,7 +31,7 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.loading.sampler import window_steps
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 from mpidl.security.sealing import keys as sealing_keys
 
 WINDOW = 8 << 20  # bytes

@@ -24,7 +24,7 @@ from cryptography.x509.oid import NameOID
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import objects
 from mpidl.comm.context import Context, init
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 from mpidl.security.channel import encrypted_ranks
 from mpidl.security.channel.encrypted_ranks import EncryptedRanks
 from mpidl.security.channel.handshake import Credentials

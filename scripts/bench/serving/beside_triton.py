@@ -32,7 +32,7 @@ import uvloop
 from numpy.typing import NDArray
 
 from mpidl import InferenceClient
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 from mpidl.serving.client.rest import Address
 from mpidl.serving.load.client import PROTOCOLS
 from mpidl.serving.wire import SERVICE
@@ -160,7 +160,10 @@ def start_mpidl(folder: Path, name: str) -> Iterator[Running]:
     )
     command = ["mpirun", "--bind-to", "none", "-n", str(model.workers + 1), "mpidl", "serve"]
     command += [str(folder / "models.toml"), "--http-port", "0", "--grpc-port", "0", "--no-auth"]
-    with start(command, folder / "mpidl.log", "ssh -N") as pid, InferenceClient(folder) as client:
+    with (
+        start(command, folder / "mpidl.base.log", "ssh -N") as pid,
+        InferenceClient(folder) as client,
+    ):
         client.describe()  # waits for endpoint.json
         endpoint = json.loads((folder / "endpoint.json").read_text())
         yield Running(pid, {"rest": endpoint["http_port"], "grpc": endpoint["grpc_port"]})

@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from mpidl.data.storage.hdf5 import open_file
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 MODEL = """
 import time

@@ -72,8 +72,8 @@ def run(name: str, source: Path, batch: int) -> tuple[float, float, np.ndarray]:
 
 
 def main() -> None:
-    from mpidl.observe.table import markdown_table
-    from mpidl.pretrained.folder import open_folder
+    from mpidl.models.pretrained.folder import open_folder
+    from mpidl.report.table import markdown_table
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--texts", type=int, default=20_000)

@@ -31,7 +31,7 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]

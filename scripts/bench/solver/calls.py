@@ -26,7 +26,7 @@ import numpy as np
 
 import mpidl
 from mpidl.nn import Dense, Model
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 HERE = Path(__file__).resolve().parent
 RUNTIME = Path(sys.prefix, "onnxruntime")

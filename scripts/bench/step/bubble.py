@@ -17,12 +17,12 @@ from mpidl.backend import Array, create_ops
 from mpidl.comm.context import Context, init
 from mpidl.nn import Dense, Layer, Model, MSELoss
 from mpidl.nn.layer import Backward, Shape
-from mpidl.observe.table import markdown_table
 from mpidl.optim import SGD
 from mpidl.parallel.pipeline.schedule import SCHEDULES
 from mpidl.parallel.pipeline.simulate import simulate
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
+from mpidl.report.table import markdown_table
 from mpidl.sync import AllReduce
 from mpidl.train.step.divided import DividedStep
 from mpidl.train.step.engine import StepBatch, StepOptions

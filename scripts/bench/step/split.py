@@ -25,10 +25,10 @@ from mpidl.optim import SGD
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
-from mpidl.performance.machine import Machine
-from mpidl.performance.measure import measure_machine
-from mpidl.performance.split import DividedTraining, MeshPlan, compare_meshes
-from mpidl.performance.stages import Blueprint
+from mpidl.report.performance.machine import Machine
+from mpidl.report.performance.measure import measure_machine
+from mpidl.report.performance.split import DividedTraining, MeshPlan, compare_meshes
+from mpidl.report.performance.stages import Blueprint
 from mpidl.sync import AllReduce
 from mpidl.train.step.divided import DividedStep
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep

@@ -26,10 +26,10 @@ from mpidl.comm import mpi
 from mpidl.comm.context import Context, init
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Model
-from mpidl.observe.table import markdown_table
 from mpidl.optim import SGD
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
+from mpidl.report.table import markdown_table
 from mpidl.sync import AllReduce
 from mpidl.train.step.divided import DividedStep
 from mpidl.train.step.engine import StepBatch, TrainingStep

@@ -31,8 +31,8 @@ from mpidl.backend import Ops, create_ops
 from mpidl.comm.context import Context, init
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Model
-from mpidl.observe.table import markdown_table
 from mpidl.optim import SGD
+from mpidl.report.table import markdown_table
 from mpidl.sync import AllReduce
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
 
@@ -129,7 +129,7 @@ def torch_stepper(context: Context, model: Model, lr: float, configuration: str 
 
 def choose_configuration(context: Context, model: Model, batches: list[Any]) -> str:
     """Time DDP in each of its configurations, and return the fastest."""
-    from mpidl.nn.torch.memory import keep_memory
+    from mpidl.adapter.memory import keep_memory
 
     keep_memory()
     layouts = ("", ", channels_last") if len(model.input_shape) == 3 else ("",)

@@ -27,8 +27,8 @@ from language import BATCH, DEVICE, LOSSY, STEPS, Outcome
 import mpidl
 from mpidl.config import SyncConfig
 from mpidl.config.sync import count_warmup_steps
-from mpidl.observe.table import markdown_table
 from mpidl.options import Place
+from mpidl.report.table import markdown_table
 
 TARGET = 2.3  # training loss
 WINDOW = 50  # steps over which the training loss is averaged

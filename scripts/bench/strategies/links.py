@@ -16,7 +16,7 @@ from language import DEVICE, OUTPUT, Wait
 import mpidl
 from mpidl.compression import COMPRESSORS
 from mpidl.nn import Dense, Layer
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 WIDTH = 1024
 BATCH = 8

@@ -19,7 +19,7 @@ from typing import Any
 from language import LOSSY, OUTPUT
 
 import mpidl
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 DATA = (EXAMPLES.parent / "data" / "fashion-mnist").resolve()

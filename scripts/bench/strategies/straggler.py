@@ -6,7 +6,7 @@ mpirun -n 4 python scripts/bench/strategies/straggler.py
 from convergence import ASYNCHRONOUS, SHARES, time_step
 
 import mpidl
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 
 PEER = "PyTorch DDP"
 NAMES = (PEER, "allreduce", SHARES, "gossip", *ASYNCHRONOUS)

@@ -40,6 +40,6 @@ def test_libraries_load_in_either_order_of_imports(imports):
 
 
 def test_doctor_reports_only_mixed_versions():
-    from mpidl.doctor.examine import check_cuda_versions
+    from mpidl.cluster.doctor.examine import check_cuda_versions
 
     assert len(check_cuda_versions()) == (EXPECTED == "mixed")

@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 
 import mpidl  # noqa: F401  (loads MPI first)
-from mpidl.accelerator.process import this_process
 from mpidl.backend.cuda.checks import fast_paths
+from mpidl.base.accelerator.process import this_process
 from tests.gpu.mock_cupy import device, fake_cupy
 from tests.gpu.mock_cupy.settings import settings
 

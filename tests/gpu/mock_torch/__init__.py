@@ -39,7 +39,7 @@ collectives = Counter()  # calls of NCCL, by name
 
 def find_obstacle():
     """Return why the device cannot be emulated on this machine, or "" if it can."""
-    from mpidl.extras import find_torch_vendor
+    from mpidl.base.extras import find_torch_vendor
 
     if importlib.util.find_spec("torch") is None:
         return "the emulated GPU needs PyTorch"

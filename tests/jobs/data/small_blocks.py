@@ -4,11 +4,12 @@ import sys
 from pathlib import Path
 
 from mpidl.cli.main import main
-from mpidl.data.formats import text as text_tokens
-from mpidl.data.prepare import index, writer
-from mpidl.data.tables import scan, stored
-from mpidl.data.tables.text import blocks
-from mpidl.data.tables.text import table as text_scan
+from mpidl.data.prepare import writer
+from mpidl.importers.formats import text as text_tokens
+from mpidl.importers.planning import index
+from mpidl.importers.tables import scan, stored
+from mpidl.importers.tables.text import blocks
+from mpidl.importers.tables.text import table as text_scan
 from tests.jobs.pool import serve
 
 if __name__ == "__main__":

@@ -20,8 +20,8 @@ from mpi4py import MPI
 from mpi4py_fft import PFFT, newDistArray
 from mpidl.data import FieldPart, ShardWriter
 from mpidl.data.prepare import writer as shards
-from mpidl.data.prepare.growing import choice
-from mpidl.data.prepare.growing.direct import layout
+from mpidl.data.writing import choice
+from mpidl.data.writing.direct import layout
 
 choice.DIRECT_BYTES = layout.GROUP_BYTES = shards.MAX_CHUNK_BYTES = 6000
 shape = (11, 12, 14)

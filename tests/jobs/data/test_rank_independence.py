@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from mpidl.data import Reader
-from mpidl.data.formats import IMPORTERS
+from mpidl.importers.formats import IMPORTERS
 from tests.jobs.data.inputs import WRITERS
 from tests.jobs.helpers import Job, environment
 from tests.jobs.pool import Pools

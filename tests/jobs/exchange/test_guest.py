@@ -129,7 +129,7 @@ for comm, size in ((MPI.COMM_SELF, 1), (world, 2), (None, 1)):
 
 def test_an_error_in_the_writer_ends_a_simulation_that_waits_for_that_rank(tmp_path):
     code = f"""
-from mpidl.data.prepare.growing import meeting
+from mpidl.data.writing import meeting
 meeting.FAILURE_SECONDS = 0.2
 with mpidl.data.ShardWriter("{tmp_path}/set") as writer:
     writer.append(x=x / (1 // (1 - world.rank)))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.jobs.helpers import mpidl
 
 pytestmark = pytest.mark.slow

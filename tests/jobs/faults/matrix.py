@@ -26,8 +26,8 @@ import msgspec
 import pytest
 
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
-from mpidl.fault.diagnosis import Verdict, diagnose
-from mpidl.fault.flight import jobs, read_all
+from mpidl.comm.fault.diagnosis import Verdict, diagnose
+from mpidl.comm.fault.flight import jobs, read_all
 from tests.jobs.faults.rows import ANY_PHASE, ROWS, Row
 from tests.jobs.helpers import LIMIT, Job, finish, start, wait_until
 from tests.paths import ROOT

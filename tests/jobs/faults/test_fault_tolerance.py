@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.helpers import MODULE, has_line, require
 from tests.support.jobs.fault_tolerance import SHRINK, SPARE, parameters, train, train_undisturbed

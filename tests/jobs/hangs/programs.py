@@ -13,7 +13,7 @@ from mpi4py import MPI
 from mpidl import collectives, create_ops, data, fleet, init, nn, optim, save_model
 from mpidl.comm import watchdog
 from mpidl.comm.hangs import inquiry
-from mpidl.data.prepare.growing import meeting
+from mpidl.data.writing import meeting
 os.chdir(sys.path[0])
 world = MPI.COMM_WORLD
 rank = world.rank

@@ -15,8 +15,7 @@ from mpi4py import MPI
 
 import mpidl
 from mpidl import collectives, data, fleet, nn, optim
-from mpidl.comm import watchdog
-from mpidl.comm.hangs import inquiry
+from mpidl.comm.hangs import inquiry, watchdog
 from mpidl.data.storage import hdf5
 
 TEAMS = [(0, 0, 1, 1), (0, 1, 2, 3), (0, 1, 1, 1), (0, 1, 0, 2)]

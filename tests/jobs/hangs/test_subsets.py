@@ -62,7 +62,7 @@ def test_drawn_programs_resume_to_their_uninterrupted_results(first, tmp_path):
     ],
 )
 def test_a_stop_within_a_writer_reaches_the_others_as_a_stop(others, run, tmp_path):
-    code = f"""from mpidl.data.prepare.growing import meeting
+    code = f"""from mpidl.data.writing import meeting
 meeting.STOP_SECONDS = meeting.POLL_SECONDS = 0.2
 job = init()
 with data.ShardWriter({str(tmp_path / "data")!r}, append=True) as writer:
@@ -117,7 +117,7 @@ else: {third}"""
 @pytest.mark.parametrize("ending", ["pass", "MPI.Finalize()"])
 def test_the_ranks_that_find_a_fault_report_it_once(ending, run):
     code = """init()
-from mpidl.log import logger
+from mpidl.base.log import logger
 if rank:
     logger.shared_warning("a fault of some ranks")
 logger.shared_warning("a fault of all ranks")

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.fault.diagnosis import diagnose
-from mpidl.fault.flight import jobs, read_all
-from mpidl.observe.metrics import read_metrics
+from mpidl.comm.fault.diagnosis import diagnose
+from mpidl.comm.fault.flight import jobs, read_all
+from mpidl.report.metrics import read_metrics
 from tests.jobs.helpers import require
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts

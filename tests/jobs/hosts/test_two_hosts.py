@@ -14,9 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
+from mpidl.comm.fault.flight import jobs, read_all
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import open_file
-from mpidl.fault.flight import jobs, read_all
 from tests.jobs.helpers import Job, epochs_done, has_line, require, wait_until
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts

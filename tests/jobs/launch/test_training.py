@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.fault import flight
-from mpidl.fault.diagnosis import diagnose
-from mpidl.observe.metrics import read_history
+from mpidl.comm.fault import flight
+from mpidl.comm.fault.diagnosis import diagnose
+from mpidl.report.metrics import read_history
 from tests.jobs.helpers import LIMIT, Job, environment, has_line, require
 from tests.support.stragglers import report_with_slow_rank
 

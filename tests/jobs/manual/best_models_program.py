@@ -14,9 +14,9 @@ from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 
 import mpidl.torch
+from mpidl.base.log import logger
 from mpidl.errors import CheckpointError
 from mpidl.launch.verify.fingerprints import find_dropped_scores
-from mpidl.log import logger
 
 LOSSES = [3.0, 1.0, 2.0, 4.0, 1.5, 6.0]
 

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 import mpidl as mpidl_package
+from mpidl.base.files.lock import acquire_lock
 from mpidl.cli.predict import STOPPED
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.errors import DataError
-from mpidl.files.lock import acquire_lock
 from tests.jobs.helpers import finish, mpidl, start, wait_until
 from tests.support.jobs.results import children_of
 from tests.support.jobs.small_run import blobs, write, write_run

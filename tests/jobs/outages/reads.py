@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 
 import mpidl
+from mpidl.base.files import outages
 from mpidl.checkpoint.file.format import DamagedCheckpoint
 from mpidl.checkpoint.file.loader import load_snapshot
 from mpidl.checkpoint.file.reader import read_step
@@ -21,7 +22,6 @@ from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import outage_code
-from mpidl.files import outages
 from tests.jobs.outages.injector import PLAN, arm, set_plan
 
 BEST = Path("run/checkpoints/best.h5")

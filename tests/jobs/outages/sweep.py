@@ -129,7 +129,7 @@ def run(job, **plan):
 
 def read_result(job, *, with_metrics):
     from mpidl import checkpoint
-    from mpidl.observe.metrics import read_metrics
+    from mpidl.report.metrics import read_metrics
 
     if job == "state":
         return Path("weights").read_text()

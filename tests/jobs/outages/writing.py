@@ -13,10 +13,10 @@ from pathlib import Path
 import numpy as np
 
 import mpidl
+from mpidl.base.files import early_sync, outages
 from mpidl.data import ShardWriter
-from mpidl.data.prepare.growing import choice
+from mpidl.data.writing import choice
 from mpidl.errors import OUTAGE_CODES, MpidlError, outage_code
-from mpidl.files import early_sync, outages
 from mpidl.storage import Operation
 from tests.gpu.mock_cupy import fake_cupy
 from tests.jobs.outages.injector import PLAN, arm, set_plan

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.files import remove_tree
+from mpidl.base.files import remove_tree
 from tests.support.security.keys import keys as keys
 from tests.support.training.outcome import command
 from tests.unit.security.certified import new_ec, write_key

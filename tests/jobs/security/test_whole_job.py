@@ -7,11 +7,11 @@ from datetime import timedelta
 
 import pytest
 
+from mpidl.base.log import route_notes
 from mpidl.cli.main import main
 from mpidl.errors import ConfigError, ExpiredError, SecurityError
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.settings import ScriptLaunch
-from mpidl.log import route_notes
 from mpidl.storage import Operation, SecurityConfig, choose_protection, open_output
 from mpidl.storage.reading import read_plaintext_blocks
 from mpidl.storage.settings import check_job_lifetime

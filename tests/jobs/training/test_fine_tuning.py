@@ -5,7 +5,7 @@ from importlib.util import find_spec
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.jobs.helpers import has_line, mpidl
 from tests.unit.finetune import bases
 

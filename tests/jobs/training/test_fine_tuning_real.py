@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.observe.metrics import read_metrics
-from mpidl.pretrained.folder import open_folder
+from mpidl.models.pretrained.folder import open_folder
+from mpidl.report.metrics import read_metrics
 from tests.jobs.helpers import mpidl
 from tests.paths import ROOT
 from tests.support.training.fine_tuning import (

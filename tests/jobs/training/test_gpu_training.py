@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.helpers import Job, environment, finish, has_line, require, start
 from tests.jobs.pool import Pools

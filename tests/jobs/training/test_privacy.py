@@ -11,7 +11,7 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.cli.main import main
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.jobs.helpers import Job, has_line, mpidl
 
 STEPS = 21

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.jobs.helpers import Job, mpidl
 from tests.jobs.resuming import check_resumed
 from tests.support.jobs.regression import (

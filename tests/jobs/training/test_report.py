@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.fault import flight
+from mpidl.comm.fault import flight
 from tests.jobs.helpers import has_line, mpidl
 from tests.support.stragglers import report_with_slow_rank
 from tests.support.traces import SHELL, ask, read

@@ -11,7 +11,7 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.jobs.helpers import Job, finish, mpidl, resumed_step, signal_mpirun, start, wait_until
 from tests.support.jobs.results import children_of, final, losses
 from tests.support.jobs.small_run import write_run

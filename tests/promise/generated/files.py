@@ -6,11 +6,11 @@ from pathlib import Path
 import h5py
 import numpy as np
 
-from mpidl.data.sources.array_files import PARTS
 from mpidl.data.sources.axes import NAMES
 from mpidl.data.sources.layout.places import PLACE_NAMES
-from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import LABEL_NAMES
+from mpidl.importers.common.array_files import PARTS
+from mpidl.importers.common.series.order import CLOCKS
 from tests.promise.generated.rank import save_arrays
 from tests.roundtrip.dialects import Dialect, draw_dialect, write_table
 from tests.roundtrip.truth import draw_truth, weighted

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from packaging.version import Version
 
-from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import ReadingPlan
+from mpidl.importers.formats import open_source
 from tests.promise.reading.corpus import CASES, digest, shard
 
 HERE = Path(__file__).parent

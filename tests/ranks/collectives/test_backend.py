@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from mpidl.assembly.build import check_same_activations
 from mpidl.backend.select import ChosenBackend
 from mpidl.collectives import backend
 from mpidl.errors import BackendError, ConfigError
-from mpidl.modeling.build import check_same_activations
 from mpidl.nn import Dense, Model
 from tests.ranks.gpus import fresh_gpus
 from tests.support.raising import raises

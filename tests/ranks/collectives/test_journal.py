@@ -10,8 +10,8 @@ import pytest
 
 from mpidl.collectives import all_reduce, broadcast
 from mpidl.collectives.group import get_complete_group
-from mpidl.fault import flight
-from mpidl.fault.recorder import Recorder
+from mpidl.comm.fault import flight
+from mpidl.comm.fault.recorder import Recorder
 
 pytestmark = pytest.mark.mpi
 

@@ -462,7 +462,7 @@ def test_group_created_by_its_members_alone(secure: Context) -> None:
 def test_tensors_do_not_bypass_the_encryption(secure, monkeypatch):
     """PyTorch's process groups and GPU-aware MPI would both send plaintext."""
     torch = pytest.importorskip("torch")
-    from mpidl.accelerator.array import TensorArray
+    from mpidl.base.accelerator.array import TensorArray
 
     monkeypatch.setenv("MPIDL_GPU_AWARE", "1")
     group, values = Group(secure.comm, name="tensors"), TensorArray(torch.ones(5))

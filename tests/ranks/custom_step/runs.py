@@ -6,11 +6,11 @@ import numpy as np
 import torch
 
 from mpidl import checkpoint as ckpt
+from mpidl.adapter.device import PROCESSORS
 from mpidl.config import build_config
 from mpidl.data import LaneSampler
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
-from mpidl.nn.torch.device import PROCESSORS
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
 from tests.ranks.custom_step import modules

@@ -33,7 +33,7 @@ def test_the_collectives_of_a_repeated_step(train, monkeypatch, layout, module, 
         names[phases.current()[1]].append(options["name"])
         all_reduce(array, **options)
 
-    monkeypatch.setattr("mpidl.modeling.custom.forward.all_reduce", recorded)
+    monkeypatch.setattr("mpidl.assembly.custom.forward.all_reduce", recorded)
     monkeypatch.setattr("mpidl.train.step.dynamic_parameters.all_reduce", recorded)
     train(module, **LAYOUTS[layout], **UNVALIDATED).check_against_pytorch()
     assert len(names[2]) == len(names[5]) == expected, names

@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.cli.main import main
-from mpidl.data.opener.spool import SpooledArray, open_spool
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.storage.described.origins_file import load_origins
+from mpidl.importers.opener.spool import SpooledArray, open_spool
 from tests.support.data.opened import PLAIN_READERS, WRITERS, read_all
 
 pytest.importorskip("xarray")

@@ -8,13 +8,13 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.formats.python_dataset import open_python_dataset
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.stage import stage
 from mpidl.data.storage.described.origins_file import with_origins
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.locations import StageConfig
+from mpidl.importers.formats.python_dataset import open_python_dataset
 from tests.support.data.hdf5_groups import assert_stored, molecule, write_groups
 from tests.unit.data.molecules import NAME, assert_samples, shard
 

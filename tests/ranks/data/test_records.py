@@ -7,9 +7,9 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
-from mpidl.data.records import index, reader, streamed
-from mpidl.data.records.files import RecordFiles
-from mpidl.data.records.record import count_bytes
+from mpidl.importers.records import index, reader, streamed
+from mpidl.importers.records.files import RecordFiles
+from mpidl.importers.records.record import count_bytes
 from tests.support.data.records import FILES, draw_rows
 
 pytestmark = [pytest.mark.mpi, pytest.mark.slow]

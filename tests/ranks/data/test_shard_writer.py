@@ -7,10 +7,10 @@ import pytest
 
 import mpidl
 from mpidl.data import Reader, ShardWriter
-from mpidl.data.prepare.growing import meeting, spool
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.data.storage import hdf5
+from mpidl.data.writing import meeting, spool
 from mpidl.errors import ConfigError, DataError, MpidlError
 from tests.ranks.gpus import fresh_gpus
 from tests.support.raising import raises

@@ -10,8 +10,8 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
-from mpidl.data.prepare.split import by_class, divide
 from mpidl.data.schema.manifest import load_manifest
+from mpidl.importers.planning.split import by_class, divide
 
 pytestmark = pytest.mark.mpi
 

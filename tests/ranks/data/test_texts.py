@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from mpidl.comm.context import Context
-from mpidl.data.formats import open_source
-from mpidl.data.formats import text as text_tokens
 from mpidl.errors import DataError
+from mpidl.importers.formats import open_source
+from mpidl.importers.formats import text as text_tokens
 
 pytestmark = pytest.mark.mpi
 

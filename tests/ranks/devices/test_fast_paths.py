@@ -13,8 +13,8 @@ torch = pytest.importorskip("torch")
 
 import mpidl  # noqa: E402
 from mpidl import collectives  # noqa: E402
+from mpidl.base.log import logger  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
-from mpidl.log import logger  # noqa: E402
 from mpidl.nn import FlatParameters, ParameterSpec  # noqa: E402
 from mpidl.optim import OPTIMIZERS  # noqa: E402
 from mpidl.optim.optimizer import ParameterGroup  # noqa: E402

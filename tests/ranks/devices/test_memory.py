@@ -9,11 +9,11 @@ from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
+from mpidl.adapter.sharded.requests import ShardRequest  # noqa: E402
+from mpidl.adapter.step.layer import StepModule  # noqa: E402
+from mpidl.assembly.build import connect_shards  # noqa: E402
 from mpidl.errors import MissedCollectiveError, MpidlError  # noqa: E402
 from mpidl.inference import sharded_weights  # noqa: E402
-from mpidl.modeling.build import connect_shards  # noqa: E402
-from mpidl.nn.torch.sharded.requests import ShardRequest  # noqa: E402
-from mpidl.nn.torch.step.layer import StepModule  # noqa: E402
 from tests.ranks.large.runs import STAGE_3  # noqa: E402
 from tests.support.devices.memory import exhaust  # noqa: E402
 from tests.support.devices.runs import FILE, model, train  # noqa: E402

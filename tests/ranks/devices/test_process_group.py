@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from mpidl import collectives
-from mpidl.accelerator import gpus
-from mpidl.accelerator.array import tensor_module
+from mpidl.base.accelerator import gpus
+from mpidl.base.accelerator.array import tensor_module
 from mpidl.collectives import Group
 from mpidl.collectives.reduction import BFLOAT16
 from mpidl.collectives.schedule import block_range
@@ -94,7 +94,7 @@ def test_a_failure_on_one_rank_makes_all_use_mpi(context, xp, monkeypatch):
 
     monkeypatch.setattr(nccl, "CONNECT_SECONDS", 2.0)  # the other rank's thread ends then
     if context.rank:
-        monkeypatch.setattr("mpidl.patches.private.create_backend", fail)
+        monkeypatch.setattr("mpidl.base.patches.private.create_backend", fail)
     route = summed(context.comm, xp)
     assert route.by_nccl is None and "no network" in route.words
 

@@ -6,7 +6,7 @@ from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
-from mpidl.accelerator.gpus import current_gpu, generator_of  # noqa: E402
+from mpidl.base.accelerator.gpus import current_gpu, generator_of  # noqa: E402
 from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
 from tests.support.pytorch.restarts import restart  # noqa: E402, F401
 

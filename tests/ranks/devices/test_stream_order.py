@@ -6,7 +6,7 @@ from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
-from mpidl.accelerator.streams import TensorEvent  # noqa: E402
+from mpidl.base.accelerator.streams import TensorEvent  # noqa: E402
 from mpidl.comm.transport import SideStream  # noqa: E402
 from mpidl.sync.synchronous.zero import on_demand  # noqa: E402
 from tests.ranks.large.runs import STAGE_3  # noqa: E402

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import torch
 
+from mpidl.adapter.batch_norm import warn_once
 from mpidl.errors import MpidlError
-from mpidl.nn.torch.batch_norm import warn_once
 from tests.ranks.differential import loops, own_losses, runs
 from tests.ranks.differential.recipes import Recipe
 

@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.assembly.model_parallel import DividedForward
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
-from mpidl.modeling.model_parallel import DividedForward
 from mpidl.models import MODELS
 from mpidl.nn import Model
 from mpidl.optim import LAMB

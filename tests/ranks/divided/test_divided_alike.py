@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.assembly.build import note_small_batch_norm
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import route_messages
 from mpidl.collectives import Group, all_reduce
 from mpidl.compression import COMPRESSORS, CompressionChoice
-from mpidl.log import route_messages
-from mpidl.modeling.build import note_small_batch_norm
 from mpidl.nn import BatchNorm, CrossEntropy, Model
 from mpidl.optim import Adam, LossScaler
 from mpidl.options import Place

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.assembly.inputs import Inputs
 from mpidl.comm import mpi
 from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
@@ -19,7 +20,6 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
 from mpidl.inference.model_group import ModelGroup
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.inputs import Inputs
 from mpidl.parallel.section import ParallelConfig
 from mpidl.task import Evaluation
 from mpidl.train.trainer import Trainer

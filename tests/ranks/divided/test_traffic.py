@@ -21,7 +21,7 @@ from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.samples import ArrayExchange
 from mpidl.parallel.section import ParallelConfig
-from mpidl.performance.stages import Blueprint, Divider
+from mpidl.report.performance.stages import Blueprint, Divider
 from tests.support.training.model_parallel import CASES, Case
 
 pytestmark = pytest.mark.mpi

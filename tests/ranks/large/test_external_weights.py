@@ -8,12 +8,12 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from mpidl import checkpoint as ckpt  # noqa: E402
+from mpidl.adapter.device import PROCESSORS  # noqa: E402
+from mpidl.adapter.tracking import factory  # noqa: E402
+from mpidl.assembly.frozen import read_external  # noqa: E402
+from mpidl.base.usercode.construction import constructing  # noqa: E402
 from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
-from mpidl.modeling.frozen import read_external  # noqa: E402
-from mpidl.nn.torch.device import PROCESSORS  # noqa: E402
-from mpidl.nn.torch.tracking import factory  # noqa: E402
-from mpidl.usercode.construction import constructing  # noqa: E402
 from tests.ranks.large import frozen_models as models  # noqa: E402
 from tests.ranks.large.runs import assert_same  # noqa: E402
 from tests.ranks.optimization.runs import batches  # noqa: E402
@@ -237,8 +237,8 @@ def test_model_frozen_equals_freezing_in_the_constructor(context, shared_path, n
 
 @pytest.mark.ranks(1)
 def test_the_dry_run_of_a_large_module_does_not_copy_model_frozen():
-    from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
-    from mpidl.usercode.construction import constructing
+    from mpidl.adapter.tracking.blueprint import ModuleBlueprint
+    from mpidl.base.usercode.construction import constructing
 
     def make():
         return torch.nn.ModuleDict({"base": torch.nn.Linear(3, 3), "head": torch.nn.Linear(3, 1)})

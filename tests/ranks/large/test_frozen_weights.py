@@ -11,9 +11,9 @@ torch = pytest.importorskip("torch")
 
 from mpidl import checkpoint as ckpt  # noqa: E402
 from mpidl.api import saved  # noqa: E402
+from mpidl.assembly import python_state as constants  # noqa: E402
 from mpidl.checkpoint.stores import file as frozen  # noqa: E402
 from mpidl.errors import CheckpointError  # noqa: E402
-from mpidl.modeling import python_state as constants  # noqa: E402
 from mpidl.storage import is_sealed, signature_path  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 from tests.support.raising import raises  # noqa: E402

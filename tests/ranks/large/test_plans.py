@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpidl.nn.torch.sharded.requests import (  # noqa: E402
+from mpidl.adapter.sharded.requests import (  # noqa: E402
     ShardingProtocol,
     ShardingRanks,
     ShardRequest,

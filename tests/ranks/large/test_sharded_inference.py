@@ -5,15 +5,15 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from mpidl.adapter.device import PROCESSORS  # noqa: E402
+from mpidl.adapter.sharded.requests import ShardRequest  # noqa: E402
+from mpidl.assembly.build import connect_shards  # noqa: E402
 from mpidl.errors import ConfigError, MpidlError  # noqa: E402
 from mpidl.generation import Sampling  # noqa: E402
 from mpidl.inference import sharded_weights  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
 from mpidl.inference.sharded_weights import ShardedPredictor  # noqa: E402
 from mpidl.inference.source import ModelOptions  # noqa: E402
-from mpidl.modeling.build import connect_shards  # noqa: E402
-from mpidl.nn.torch.device import PROCESSORS  # noqa: E402
-from mpidl.nn.torch.sharded.requests import ShardRequest  # noqa: E402
 from tests.ranks.large import frozen_models as models  # noqa: E402
 from tests.ranks.optimization.runs import X  # noqa: E402
 from tests.support.raising import raises  # noqa: E402

@@ -6,11 +6,11 @@ import numpy as np
 import torch
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.frozen import read_external
 from mpidl.config import build_config
 from mpidl.data import LaneSampler
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
-from mpidl.modeling.frozen import read_external
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
 from tests.ranks.optimization import models

@@ -9,9 +9,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from mpidl.adapter.loss import TorchLoss  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import MpidlError  # noqa: E402
-from mpidl.nn.torch.loss import TorchLoss  # noqa: E402
 from mpidl.sync.asynchronous.hogwild import Hogwild  # noqa: E402
 from mpidl.train.observers.events import Observer  # noqa: E402
 from mpidl.train.observers.metrics import MetricsObserver  # noqa: E402
@@ -94,7 +94,7 @@ def one_worker(context, monkeypatch):
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_bursts_equal_single_steps(context, shared_path, one_worker, monkeypatch, variant):
     warnings = []
-    monkeypatch.setattr("mpidl.log.logger.warning", warnings.append)
+    monkeypatch.setattr("mpidl.base.log.logger.warning", warnings.append)
     single = Run(context, shared_path, has_bursts=False, **VARIANTS[variant])
     expected = list(warnings)
     lean = Run(context, shared_path, **VARIANTS[variant])
@@ -122,7 +122,7 @@ def test_scalar_labels_take_one_backward_pass(context, shared_path, one_worker, 
 
 
 def test_bursts_need_no_kernel_for_rows(context, shared_path, one_worker, monkeypatch):
-    monkeypatch.setattr("mpidl.nn.torch.lean._find_row_kernel", lambda ops: None)
+    monkeypatch.setattr("mpidl.adapter.lean._find_row_kernel", lambda ops: None)
     single, lean = (Run(context, shared_path, has_bursts=flag) for flag in (False, True))
     assert lean.lean >= 8 or not context.is_root
     values = [run.parts.model.parameters.values for run in (lean, single)]

@@ -197,7 +197,7 @@ def test_auto_kernels_resume_with_the_choice_of_the_checkpoint(
     """Releases differ in which modules "auto" converts."""
     Job(context, shared_path, "Plain", model={"kernels": before}).train(steps=2)
     if before == "mpidl":
-        monkeypatch.setattr("mpidl.nn.torch.convert.speed.supported_levels", list)
+        monkeypatch.setattr("mpidl.adapter.convert.speed.supported_levels", list)
     job = Job(context, shared_path, "Plain", model={"kernels": "auto"})
     job.train(steps=4, resume=True)
     assert [record.step for record in job.history.steps] == [3, 4]

@@ -13,9 +13,9 @@ from torch import nn  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 import mpidl.torch  # noqa: E402
+from mpidl.adapter.module import TorchModule  # noqa: E402
 from mpidl.compression import CompressionChoice  # noqa: E402
 from mpidl.nn import Model, MSELoss  # noqa: E402
-from mpidl.nn.torch.module import TorchModule  # noqa: E402
 from mpidl.optim import SGD  # noqa: E402
 from mpidl.options import Place  # noqa: E402
 from mpidl.sync import RunInfo  # noqa: E402

@@ -6,8 +6,8 @@ from contextlib import nullcontext
 
 import pytest
 
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")

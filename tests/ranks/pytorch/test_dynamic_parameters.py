@@ -16,8 +16,8 @@ from mpidl.sync.consistency import require_identical
 from tests.support.raising import raises
 
 pytest.importorskip("torch")
-from mpidl.nn.torch.module import TorchModule
-from tests.unit.nn import dynamic_modules as modules
+from mpidl.adapter.module import TorchModule
+from tests.unit.adapter import dynamic_modules as modules
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 STRATEGIES = {

@@ -7,7 +7,7 @@ from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
-from mpidl.nn.verify.attributes import sandbox  # noqa: E402
+from mpidl.adapter.verify.attributes import sandbox  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 

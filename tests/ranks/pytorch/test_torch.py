@@ -62,8 +62,8 @@ def train_alone(module: Any) -> tuple[list[float], dict[str, Any]]:
 
 
 def make_model(**options: Any) -> tuple[Any, Model]:
-    from mpidl.nn.torch.module import TorchModule
-    from mpidl.nn.torch.tensors import Arguments
+    from mpidl.adapter.module import TorchModule
+    from mpidl.adapter.tensors import Arguments
 
     layer = TorchModule(lambda: Net(**options), "Net", Arguments(FIELDS, ("picture", "facts")))
     model = Model([layer], (SIZE,), NumpyOps())
@@ -72,7 +72,7 @@ def make_model(**options: Any) -> tuple[Any, Model]:
 
 
 def train_together(context: Any, model: Model, name: str, **options: Any) -> list[float]:
-    from mpidl.nn.torch.loss import TorchLoss
+    from mpidl.adapter.loss import TorchLoss
 
     fleet.init(name, **options)
     optimizer = fleet.distributed_optimizer(SGD(model.parameters, model.ops, momentum=0.9), model)

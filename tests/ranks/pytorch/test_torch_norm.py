@@ -17,7 +17,7 @@ from torch.nn.functional import batch_norm  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 import mpidl.torch as hvd  # noqa: E402
-from mpidl.nn.torch.batch_norm import (  # noqa: E402
+from mpidl.adapter.batch_norm import (  # noqa: E402
     BatchNormCalls,
     NormReduction,
     synchronize_batch_norm,

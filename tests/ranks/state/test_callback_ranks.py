@@ -15,7 +15,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError
 from mpidl.train.trainer import Trainer
 from tests.support.raising import raises
-from tests.unit.nn.lightning_modules import CLASSIFIER
+from tests.unit.adapter.lightning_modules import CLASSIFIER
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.slow]
 

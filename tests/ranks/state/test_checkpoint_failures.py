@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files.sharedfs import PageWriter
 from mpidl.checkpoint.snapshot import pieces as selection
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
-from mpidl.files.sharedfs import PageWriter
 from tests.support.training.resume import STOP, folder, train  # noqa: F401
 
 pytestmark = pytest.mark.mpi

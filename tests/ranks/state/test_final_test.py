@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from mpidl import checkpoint as ckpt
+from mpidl.assembly.build import build_loss
+from mpidl.assembly.evaluate import evaluate
 from mpidl.config import build_config
 from mpidl.data import Reader
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.build import build_loss
-from mpidl.modeling.evaluate import evaluate
 from mpidl.train.trainer import Trainer
 from tests.ranks.counts import on_ranks
 from tests.support.training.final_test import (

@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.base.files import read_error
 from mpidl.config import build_config
 from mpidl.data import Loader
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import ConfigError, DataError, NumericsError
-from mpidl.files import read_error
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
 from tests.support.raising import raises

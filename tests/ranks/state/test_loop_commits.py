@@ -13,7 +13,7 @@ from mpidl.errors import CheckpointError
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
-from mpidl.accelerator.checksums import CRC_BLOCK, HostChecksums  # noqa: E402
+from mpidl.base.accelerator.checksums import CRC_BLOCK, HostChecksums  # noqa: E402
 from mpidl.torch.resume import files, writer  # noqa: E402
 from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
 from tests.support.pytorch.restarts import Killed, restart  # noqa: E402, F401

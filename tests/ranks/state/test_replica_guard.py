@@ -68,7 +68,7 @@ def test_strategies_whose_replicas_may_differ_raise_no_alarm(context, folder, st
 @pytest.mark.parametrize("strategy", ["parameter_server", "one_sided_server", "hogwild", "gossip"])
 def test_dynamic_parameters_raise_no_alarm(context, folder, strategy, capsys):
     pytest.importorskip("torch")
-    model = {"name": "tests.unit.nn.dynamic_modules:Scheduled", "unfreezes": False}
+    model = {"name": "tests.unit.adapter.dynamic_modules:Scheduled", "unfreezes": False}
     train(context, folder, None, model=model, sync={"strategy": strategy})
     warned = context.allgather_object("torch1.rare.bias" in capsys.readouterr().err, bool)
     assert any(warned) == (strategy == "parameter_server")

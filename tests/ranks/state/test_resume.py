@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.comm import watchdog
+from mpidl.comm.hangs import watchdog
 from mpidl.errors import ConfigError
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from mpidl.train.observers.events import Observer
 from tests.ranks.counts import on_ranks
 from tests.support.checkpoints.files import read_own

@@ -9,12 +9,12 @@ import pytest
 
 import mpidl
 from mpidl import fleet
+from mpidl.base.files import lock as lock_file
+from mpidl.base.files.lock import LOCK_NAME
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.cli.main import main
+from mpidl.comm.fault.flight import JOBS_KEPT
 from mpidl.errors import RunLockError
-from mpidl.fault.flight import JOBS_KEPT
-from mpidl.files import lock as lock_file
-from mpidl.files.lock import LOCK_NAME
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import Observer
 from tests.support.strategies.fleet_loop import make, train

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.base.log import route_messages
 from mpidl.checkpoint.file import layout as blocks
 from mpidl.checkpoint.file.loader import load_newest, load_snapshot
 from mpidl.checkpoint.file.writer import begin_writing
@@ -21,7 +22,6 @@ from mpidl.checkpoint.stores import partner
 from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey
 from mpidl.collectives.schedule import block_range
 from mpidl.errors import CheckpointError
-from mpidl.log import route_messages
 from tests.support.checkpoints.files import meta
 
 pytestmark = pytest.mark.mpi

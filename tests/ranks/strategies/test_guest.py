@@ -7,7 +7,7 @@ import pytest
 
 import mpidl
 from mpidl import collectives, fleet
-from mpidl.accelerator.process import this_process
+from mpidl.base.accelerator.process import this_process
 from mpidl.collectives import backend
 from mpidl.comm import mpi
 from mpidl.errors import CollectiveError

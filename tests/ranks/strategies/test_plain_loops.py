@@ -8,8 +8,8 @@ from mpi4py import MPI
 
 import mpidl
 from mpidl import collectives, fleet, nn, optim
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, DataError
-from mpidl.log import logger
 from tests.support.models.drawn_layers import BLOCKS, draw_batches, draw_model
 from tests.support.raising import raises
 

@@ -8,8 +8,8 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives import Group
 from mpidl.compression import create
 from mpidl.nn import FlatParameters, ParameterSpec
-from mpidl.observe.metrics import read_metrics
 from mpidl.optim import AdamW
+from mpidl.report.metrics import read_metrics
 from mpidl.sync import STRATEGIES, RunInfo, StepScalars
 from tests.support.training.resume import (
     TREES,

@@ -4,8 +4,8 @@ import pytest
 
 import mpidl
 from mpidl.comm import phases
+from mpidl.comm.fault import injection
 from mpidl.config import build_config
-from mpidl.fault import injection
 from tests.support.training.final_test import folder  # noqa: F401
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ci, pytest.mark.ranks(3)]

@@ -11,8 +11,8 @@ import pytest
 
 import mpidl
 from mpidl import fleet, nn, optim
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, DataError
-from mpidl.log import logger
 from tests.support.raising import raises
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mpidl.augment import AugmentConfig, Pipeline, Samples
+from mpidl.data.augment import AugmentConfig, Pipeline, Samples
 from mpidl.options import Place
 
 IMAGES = Samples((9, 7, 3), "image", "classes", (), 0.5, -0.25)

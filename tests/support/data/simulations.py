@@ -7,9 +7,9 @@ import numpy as np
 
 from mpidl.data import FieldPart, Reader, ShardWriter
 from mpidl.data.prepare import writer as split_writer
-from mpidl.data.prepare.growing import choice, journal, spool, store
-from mpidl.data.prepare.growing.direct import buffered, layout
 from mpidl.data.storage.hdf5 import open_file
+from mpidl.data.writing import choice, journal, spool, store
+from mpidl.data.writing.direct import buffered, layout
 
 DIRECT = 1000  # the seeds from here on have samples of several pages, which can be written directly
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mpidl.data.tables.text.table import TextTable
+from mpidl.importers.tables.text.table import TextTable
 
 
 def rows_of(table: TextTable) -> list[tuple[str, ...]]:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from mpidl.accelerator import gpus
-from mpidl.accelerator.array import tensor_module
+from mpidl.base.accelerator import gpus
+from mpidl.base.accelerator.array import tensor_module
 from mpidl.comm.device import nccl
 from tests.gpu import mock_torch
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from mpidl import checkpoint as ckpt
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 
 
 def final(folder: Path, run: str = "run") -> ckpt.Checkpoint:

@@ -40,7 +40,7 @@ def train(*observers, resume=False, context=None, **sections):
     trainer.prepare(resume=resume, overwrite=not resume)
     result = trainer.run()
     trainer.close()
-    with mpidl.log.route_messages(lines.append):
+    with mpidl.base.log.route_messages(lines.append):
         log_verdict(result, trainer.config, trainer.parts)
     return result, "\n".join(lines)
 

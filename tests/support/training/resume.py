@@ -101,12 +101,12 @@ TREES |= {
     },
     "PyTorch, zero 3": {"model": LONE, "sync": {"strategy": "zero", "stage": 3}},
     "PyTorch, dynamic parameters": {
-        "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
+        "model": {"name": "tests.unit.adapter.dynamic_modules:Scheduled"},
         "optim": {"name": "adamw", "lr": 0.01, "weight_decay": 0.1, "clip_norm": 0.5},
         "sync": {"strategy": "zero"},
     },
     "PyTorch, dynamic parameters, topk": {
-        "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
+        "model": {"name": "tests.unit.adapter.dynamic_modules:Scheduled"},
         "sync": {"compression": {"name": "topk", "ratio": 0.05}},
     },
     "PyTorch, local": {"model": LONE, "sync": {"strategy": "local_sgd", "steps": 4}},

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from mpidl.api.rendering import python_errors, render_note
+from mpidl.base.messages import MessageText, Option
 from mpidl.checkpoint.file.loader import _reporting_untrusted
 from mpidl.comm import objects
-from mpidl.data.sources.series_windows import _with_past
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import DataError, MpidlError, SecurityError
-from mpidl.messages import MessageText, Option
+from mpidl.importers.common.series.windows import _with_past
 from mpidl.serving.protocol.errors import ServingError
 from tests.support.raising import raises
 

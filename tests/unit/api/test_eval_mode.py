@@ -42,7 +42,7 @@ def test_statistics_stay_fixed(kind, tmp_path):
 
 
 def test_only_a_mode_that_matters_is_kept():
-    from mpidl.nn.torch.tracking.effects import find_eval_parts
+    from mpidl.adapter.tracking.effects import find_eval_parts
 
     assert "0.backbone" in find_eval_parts(nn.Sequential(Tuned()))
     assert "0" in find_eval_parts(nn.Sequential(nn.Dropout().eval()))
@@ -54,7 +54,7 @@ def test_only_a_mode_that_matters_is_kept():
 
 
 def test_attributes_may_hide_the_methods_of_a_submodule():
-    from mpidl.nn.torch.tracking.effects import find_eval_parts
+    from mpidl.adapter.tracking.effects import find_eval_parts
 
     block = Tuned().eval()
     block.modules = block.parameters = list(block.backbone)
@@ -65,7 +65,7 @@ def test_attributes_may_hide_the_methods_of_a_submodule():
 @pytest.mark.parametrize("layer", [nn.Dropout(), nn.Dropout(0.0), nn.BatchNorm1d(3), nn.Tanh()])
 @pytest.mark.parametrize("conversion", ["script", "trace", "freeze"])
 def test_torchscript_is_kept_if_training_changes_its_output(layer, conversion):
-    from mpidl.nn.torch.tracking.effects import find_eval_parts
+    from mpidl.adapter.tracking.effects import find_eval_parts
 
     x = torch.arange(60.0).reshape(20, 3)
     block = nn.Sequential(layer).eval()

@@ -7,8 +7,8 @@ import pytest
 
 import mpidl
 from mpidl.api.rendering import python_errors, python_name, render_error, render_note
+from mpidl.base.messages import MessageText, Option, Phrase, SettingName
 from mpidl.errors import ConfigError, DataError, MpidlError
-from mpidl.messages import MessageText, Option, Phrase, SettingName
 from tests.support.raising import raises
 
 X = np.random.default_rng(0).normal(size=(40, 3))

@@ -8,10 +8,10 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from mpidl import extras
 from mpidl.backend import select
 from mpidl.backend.cuda.checks.verdict import GpuVerdict, TrialResult
-from mpidl.doctor.examine import check_cuda_versions
+from mpidl.base import extras
+from mpidl.cluster.doctor.examine import check_cuda_versions
 from mpidl.nn.layers.attention import _matmul
 from tests.ranks.gpus import fresh_gpus
 

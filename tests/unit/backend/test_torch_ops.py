@@ -5,6 +5,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+from mpidl.assembly.inputs import Scale
 from mpidl.backend import create_ops
 from mpidl.backend.examples.compare import try_kernel
 from mpidl.backend.plain import PLAIN
@@ -12,7 +13,6 @@ from mpidl.backend.table import OPTIM
 from mpidl.backend.tensors import kernels
 from mpidl.backend.tensors.compress import COMPRESSION
 from mpidl.errors import BackendError
-from mpidl.modeling.inputs import Scale
 from mpidl.nn import LOSSES
 from tests.gpu import mock_torch
 from tests.support.raising import raises

@@ -9,10 +9,10 @@ from itertools import product
 import msgspec
 import pytest
 
+from mpidl.base.environment import TRIAL
 from mpidl.check.script import mirror
 from mpidl.check.script.jobs import JobRecords, ScriptCommand, ScriptTrial, find_caches
 from mpidl.check.script.records import TrialPlan, read_new_records
-from mpidl.environment import TRIAL
 
 ENTER = "from mpidl.check.script.startup import enter_trial; enter_trial()"
 # Each runs in a child process, with `p` as a file and `d` as its directory.

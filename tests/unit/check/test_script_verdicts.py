@@ -7,8 +7,8 @@ import msgspec
 import numpy as np
 import pytest
 
+from mpidl.base.patches.loaders import LoaderBatch
 from mpidl.check.findings import CheckRow, format_table
-from mpidl.patches.loaders import LoaderBatch
 
 torch = pytest.importorskip("torch")
 

@@ -9,12 +9,12 @@ from contextlib import contextmanager
 import msgspec
 from msgspec.structs import replace
 
-from mpidl.files.lock import LOCK_NAME, LockHolder
+from mpidl.base.files.lock import LOCK_NAME, LockHolder
 
 HOLD = """
 import os, sys
 from pathlib import Path
-from mpidl.files.lock import acquire_lock
+from mpidl.base.files.lock import acquire_lock
 acquire_lock(Path(sys.argv[1]), "other")
 if "fork" not in sys.argv or not os.fork():  # the child has closed the inherited lock by now
     print("locked", flush=True)

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from mpidl.assembly.build import build_for_data, build_model
+from mpidl.assembly.inputs import SIZES, Inputs, Scale, choose_task
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import route_notes
 from mpidl.config import Config, ModelConfig, build_config
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.errors import ConfigError, DataError, MpidlError
-from mpidl.log import route_notes
-from mpidl.modeling.build import build_for_data, build_model
-from mpidl.modeling.inputs import SIZES, Inputs, Scale, choose_task
 from mpidl.models import MODELS
 from mpidl.options import Place
 from mpidl.task import InputSpec, Task, TaskConfig

@@ -17,15 +17,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from mpidl.checkpoint.lock.job import RunLock
-from mpidl.files import lock as lock_file
-from mpidl.files.lock import (
+from mpidl.base.files import lock as lock_file
+from mpidl.base.files.lock import (
     LOCK_NAME,
     LockHolder,
     RunLockError,
     acquire_lock,
     check_unlocked,
 )
+from mpidl.checkpoint.lock.job import RunLock
 from tests.unit.checkpoint.other_job import local_holder, remote_holder, snapshot, write_lock
 
 

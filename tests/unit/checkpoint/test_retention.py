@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from mpidl.base.files import partial_path
 from mpidl.checkpoint import restarts, retention
 from mpidl.checkpoint.file.format import DamagedCheckpoint, UntrustedCheckpoint
 from mpidl.checkpoint.retention import BEST, SCHEDULED_BEST, checkpoint_path
 from mpidl.errors import CheckpointError
-from mpidl.files import partial_path
 from mpidl.storage import signature_path
 from tests.support.raising import raises
 

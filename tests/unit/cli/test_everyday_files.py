@@ -9,10 +9,10 @@ import pytest
 
 from mpidl import Reader
 from mpidl.cli.main import main
-from mpidl.data.sources.tiff import read_tiff
 from mpidl.errors import ConfigError, DataError
+from mpidl.importers.common.tiff import read_tiff
 from mpidl.inference.source import is_pretrained
-from mpidl.pretrained.hub import find_file, find_snapshot
+from mpidl.models.pretrained.hub import find_file, find_snapshot
 from tests.support.raising import raises
 
 
@@ -43,7 +43,7 @@ def test_a_tiff_file_that_lacks_described_pages_is_rejected():
 
 @pytest.mark.parametrize("name", ["runs/typo", "trials/typo"])
 def test_a_missing_run_is_no_name_on_the_hub(name, monkeypatch):
-    monkeypatch.setattr("mpidl.pretrained.hub.load_extra", None)
+    monkeypatch.setattr("mpidl.models.pretrained.hub.load_extra", None)
     Path("trials/first").mkdir(parents=True)
     Path("trials/first/metrics.jsonl").touch()
     assert not is_pretrained(Path(name)) and is_pretrained(Path("owner/model"))

@@ -9,11 +9,11 @@ import pytest
 
 from mpidl import distributed, fleet
 from mpidl.cli.main import main
-from mpidl.data.formats import open_source
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from mpidl.pretrained import hub
+from mpidl.importers.formats import open_source
+from mpidl.models.pretrained import hub
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 
 VALUES = np.random.default_rng(0).normal(size=(6, 3)).astype("f4")

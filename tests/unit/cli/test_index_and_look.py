@@ -14,8 +14,8 @@ import pytest
 
 from mpidl.cli.look import BARS, WIDTH, bars
 from mpidl.cli.main import main
-from mpidl.data.sources.hdf5_discovery import NO_NUMBERS
 from mpidl.data.storage.hdf5 import h5py
+from mpidl.importers.hdf5.discovery import NO_NUMBERS
 from tests.support.commands import Run, configure, mpidl, series
 from tests.support.raising import REMEDY
 

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.assembly.module_search import may_be_due_to_made_up_values
 from mpidl.comm.objects import ErrorRecord
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import DryRunError, Reason, with_reason
-from mpidl.modeling.module_search import may_be_due_to_made_up_values
-from mpidl.observe.metrics import read_metrics
 from mpidl.report.charts import run_charts
 from mpidl.report.facts import RunFacts
+from mpidl.report.metrics import read_metrics
 from mpidl.report.page import _column_types
 from mpidl.serving.workers.worker import Load, ServedModel
 

@@ -11,18 +11,23 @@ from mpidl.cli.main import main
 OPTIONAL = (
     "cryptography",
     "torch",
-    "mpidl.modeling.custom",
+    "mpidl.assembly.custom",
     "mpidl.launch",
-    "mpidl.nn.torch",
+    "mpidl.adapter",
     "mpidl.parallel",
-    "mpidl.privacy",
+    "mpidl.train.privacy",
     "mpidl.security",
     "mpidl.task.custom",
     "mpidl.torch",
     "mpidl.train.callbacks",
     "mpidl.train.step.custom",
 )
-SETTINGS = {"mpidl.parallel", "mpidl.parallel.section", "mpidl.privacy", "mpidl.privacy.section"}
+SETTINGS = {
+    "mpidl.parallel",
+    "mpidl.parallel.section",
+    "mpidl.train.privacy",
+    "mpidl.config.privacy",
+}
 RUN = """
 [data]
 train = "data"

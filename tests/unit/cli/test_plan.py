@@ -13,7 +13,7 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
-from mpidl.performance.machine import Machine
+from mpidl.report.performance.machine import Machine
 from tests.support.raising import REMEDY
 
 pytestmark = pytest.mark.ci

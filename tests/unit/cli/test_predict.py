@@ -7,7 +7,7 @@ import pytest
 from mpidl.cli.batch import DeferredProgress
 from mpidl.cli.predict import describe_counts
 from mpidl.inference.results.layout import Notes, PredictionLayout
-from mpidl.observe import progress
+from mpidl.report import progress
 
 
 def test_progress_counts_what_is_done_before_and_elsewhere(

@@ -7,8 +7,8 @@ import re
 
 import pytest
 
+from mpidl.base.extras import EXTRAS
 from mpidl.cli.main import COMMANDS, load_command
-from mpidl.extras import EXTRAS
 from tests.paths import ROOT
 
 pytestmark = [pytest.mark.static, pytest.mark.ci]

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.data.prepare import inspection
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.sources import hdf5_discovery
 from mpidl.errors import DataError
+from mpidl.importers.hdf5 import discovery as hdf5_discovery
+from mpidl.importers.planning import inspection
 from tests.promise.generated.files import write_arrays as write_named
 from tests.support.data.planned import make_runner, read_dataset, write_arrays
 from tests.support.raising import raises

@@ -9,12 +9,12 @@ import pytest
 
 import mpidl
 from mpidl.cli.main import main
-from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.mixture import Mixture
-from mpidl.data.tables.hdf5_table import Hdf5Table
 from mpidl.errors import DataError
+from mpidl.importers.formats import open_source
+from mpidl.importers.tables.hdf5_table import Hdf5Table
 from mpidl.task.spec import StepData
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 

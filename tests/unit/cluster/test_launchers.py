@@ -12,15 +12,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from mpidl.base.environment import RANK_VARIABLES
+from mpidl.base.log import route_notes
 from mpidl.cli.main import main
 from mpidl.cluster.environment import check_job_environment
 from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterConfig, load_profile
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.comm import launcher
-from mpidl.environment import RANK_VARIABLES
 from mpidl.errors import ConfigError, PlatformError
-from mpidl.log import route_notes
 from tests.paths import ROOT
 from tests.support.cluster.reports import report
 from tests.support.jobs.small_run import run_folder  # noqa: F401

@@ -10,6 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from mpidl.base.files.sharedfs.kinds import find_kind
+from mpidl.cluster.doctor.finding import Finding
 from mpidl.cluster.probe.advice import advise_cluster, check_file_system, check_versions
 from mpidl.cluster.probe.examine import add_measured
 from mpidl.cluster.probe.facts import (
@@ -20,8 +22,6 @@ from mpidl.cluster.probe.facts import (
 from mpidl.cluster.probe.job import find_interfaces, pairs, visible_gpus
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers.base import Partition
-from mpidl.doctor.finding import Finding
-from mpidl.files.sharedfs.kinds import find_kind
 from tests.support.cluster.reports import HOME, NODE, report
 
 MOUNTS = r"""

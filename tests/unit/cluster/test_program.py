@@ -17,7 +17,7 @@ from mpidl.cli.main import main
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, set_arguments
 from mpidl.launch.supervisor.rule import MAX_IDLE
-from mpidl.observe.verification import store_finding
+from mpidl.report.verification import store_finding
 from tests.jobs.helpers import finish
 from tests.jobs.helpers import start as start_ranks
 from tests.support.cluster.batch_scripts import AGAIN, JOBS

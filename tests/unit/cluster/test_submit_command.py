@@ -116,7 +116,7 @@ def test_module_gets_the_gpus_that_pytorch_is_built_for(
     pytest.importorskip("torch")
     (folder / "version.py").write_text(build)
     spec = SimpleNamespace(origin=folder / "__init__.py")
-    monkeypatch.setattr("mpidl.extras.find_spec", lambda name: spec)
+    monkeypatch.setattr("mpidl.base.extras.find_spec", lambda name: spec)
     monkeypatch.setattr("mpidl.cluster.sizing.has_cupy", lambda: not is_used)
     monkeypatch.delenv("MPIDL_BACKEND", raising=False)
     partition = f'[partitions.gpu]\ngpus = 8\ncores = 56\ngpu_vendor = "{vendor}"\n'

@@ -11,8 +11,8 @@ from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.collectives.plans import LONGEST, PLANS, Plan, PlanCache
 from mpidl.collectives.schedule import AllReduceAlgorithm, Exchange, Shared, all_reduce_bytes
 from mpidl.comm import mpi
-from mpidl.performance.cost import predict
-from mpidl.performance.machine import Machine
+from mpidl.report.performance.cost import predict
+from mpidl.report.performance.machine import Machine
 from tests.paths import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "strategies.md"

@@ -8,8 +8,8 @@ import pytest
 from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.collectives.dispatch import choose
 from mpidl.collectives.simulate import simulate
-from mpidl.performance.machine import Machine
-from mpidl.performance.pricing import price_all_reduce
+from mpidl.report.performance.machine import Machine
+from mpidl.report.performance.pricing import price_all_reduce
 
 
 def test_the_choice() -> None:

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpidl.comm import mpi, phases, watchdog
+from mpidl.comm import mpi, phases
 from mpidl.comm.activity import Activity, CollectiveCall
-from mpidl.comm.hangs import link
+from mpidl.comm.hangs import link, watchdog
 
 CALL = CollectiveCall("all_reduce")
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.registry import Choice, Selection
 from mpidl.config import Config, load_config
 from mpidl.config.sections import ModelConfig
 from mpidl.errors import CheckpointError, ConfigError
@@ -14,7 +15,6 @@ from mpidl.models import build_layers
 from mpidl.models.weights import save_weights
 from mpidl.nn import Model
 from mpidl.options import Place, Section, documented, is_section
-from mpidl.registry import Choice, Selection
 from tests.paths import ROOT
 from tests.support.requirements import needs_torch
 

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.base.files.paths import expand_path
 from mpidl.cli.main import main
 from mpidl.config import load_config
 from mpidl.config.inputs import locate_inputs
 from mpidl.errors import ConfigError
-from mpidl.files.paths import expand_path
 from mpidl.report.facts import read_facts
 
 X = np.random.default_rng(0).normal(size=(60, 3))

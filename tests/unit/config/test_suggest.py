@@ -14,6 +14,8 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from mpidl.assembly.build import build_for_data
+from mpidl.assembly.inputs import choose_task
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.cli.init import check
 from mpidl.config import build_config, load_config
@@ -28,8 +30,6 @@ from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
-from mpidl.modeling.build import build_for_data
-from mpidl.modeling.inputs import choose_task
 from tests.support.raising import raises
 
 HASH = "0" * 64

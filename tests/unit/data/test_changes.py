@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.storage import shard_file
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from mpidl.importers.planning.index import IndexOptions, index_files
 from tests.support.raising import raises
 
 pytestmark = pytest.mark.ci

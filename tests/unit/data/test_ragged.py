@@ -7,14 +7,14 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.formats import open_source
-from mpidl.data.formats.python_dataset import open_python_dataset
-from mpidl.data.prepare.split import by_class, divide
 from mpidl.data.schema.manifest import load_manifest, parse_manifest
 from mpidl.data.schema.ragged import Ragged, join_samples, peak_mean_rows
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
+from mpidl.importers.formats import open_source
+from mpidl.importers.formats.python_dataset import open_python_dataset
+from mpidl.importers.planning.split import by_class, divide
 from tests.support.raising import raises
 from tests.support.security.keys import keys as keys
 from tests.unit.data.molecules import Molecules, assert_samples, shard

@@ -15,11 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.data.storage.row_readers import SealedRows
 from mpidl.errors import DataError, MpidlError, SecurityError
+from mpidl.importers.planning.index import IndexOptions, index_files
 from mpidl.security.sealing import files as sealing
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.format import ROOM, SEGMENT, TAG

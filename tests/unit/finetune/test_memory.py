@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from mpidl.base.usercode.construction import constructing
 from mpidl.config import load_config
 from mpidl.errors import ConfigError
 from mpidl.step import StepContext, activate
-from mpidl.usercode.construction import constructing
 from tests.support.raising import raises
 from tests.support.tiny_decoders import save_decoder
 from tests.support.tiny_models import draw_texts

@@ -329,7 +329,7 @@ def test_image_files_are_converted_like_the_training_data(colors, capsys):
 
 
 def test_the_tracked_state_does_not_grow_with_the_vocabulary():
-    from mpidl.nn.torch.tracking.attributes import Attributes
+    from mpidl.adapter.tracking.attributes import Attributes
 
     def count_bytes(words):
         module, tokens = torch.nn.Module(), ["a" * (length + 1) for length in range(words)]

@@ -11,12 +11,12 @@ import pytest
 import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl import fleet, nn, optim
+from mpidl.assembly.handbuilt.metadata import ModelDescriber
 from mpidl.checkpoint import loops
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.comm import phases
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fleet import saving, values
-from mpidl.modeling.handbuilt.metadata import ModelDescriber
 from mpidl.models import build_layers
 from mpidl.task.spec import InputSpec
 from tests.support.raising import raises

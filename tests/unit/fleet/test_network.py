@@ -10,7 +10,8 @@ import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl import fleet, nn, optim
 from mpidl.checkpoint.lock.job import LoopLock
-from mpidl.comm import phases, watchdog
+from mpidl.comm import phases
+from mpidl.comm.hangs import watchdog
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.sync import AllReduce, RunInfo
 from tests.support.raising import raises

@@ -10,10 +10,10 @@ import pytest
 import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl import data, fleet, nn, optim
+from mpidl.base.files import outages
 from mpidl.comm import phases
 from mpidl.data.schema.field import Statistics
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.files import outages
 from mpidl.fleet import epochs, ranks, saving
 from mpidl.fleet.values import LoopSamples, LoopValues, StoredLoop, pack_loop_values
 from mpidl.models import build_layers

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from mpidl.data.formats import open_source
 from mpidl.errors import ConfigError
 from mpidl.generation.text import Coder
+from mpidl.importers.formats import open_source
 from tests.support.raising import raises
 
 

@@ -7,12 +7,12 @@ import msgspec
 import numpy as np
 import pytest
 
+from mpidl.assembly.chat_template import trains_with_template
+from mpidl.base.usercode.code import CAUSAL_LM, Code
 from mpidl.checkpoint import Meta
 from mpidl.checkpoint.settings import was_trained_with_template
 from mpidl.migrations import checkpoint_14
-from mpidl.modeling.chat_template import trains_with_template
-from mpidl.pretrained.processor import Processor, ProcessorSettings
-from mpidl.usercode.code import CAUSAL_LM, Code
+from mpidl.models.pretrained.processor import Processor, ProcessorSettings
 from tests.support.tiny_models import make_tokenizer
 
 

@@ -106,7 +106,7 @@ def test_a_converted_module_that_branches(function, rng):
     ],
 )
 def test_the_kernels_of_a_run_keep_their_limits(function, cause):
-    from mpidl.nn.torch.convert.conversion import Conversion
+    from mpidl.adapter.convert.conversion import Conversion
 
     module = Function(function, gain=torch.nn.Parameter(torch.ones(3), requires_grad=False))
     with raises(ConfigError, match=cause):

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 import mpidl
 from mpidl import nn
+from mpidl.assembly.fields import survey
 from mpidl.comm.codec import pack
 from mpidl.errors import DataError
 from mpidl.inference.export.ranges import _widen
-from mpidl.modeling.fields import survey
 from mpidl.report.stored import RANGES
 from mpidl.security.sealing import keys
 from mpidl.storage import is_sealed, read_bytes

@@ -10,6 +10,7 @@ import onnx
 import onnxruntime
 import pytest
 
+from mpidl.assembly.inputs import Inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.inference.export import onnx_file
@@ -17,7 +18,6 @@ from mpidl.inference.export.graph import OnnxGraph
 from mpidl.inference.export.layers import CONVERTERS, convert
 from mpidl.inference.export.onnx_file import OPSET, build_program, describe
 from mpidl.inference.export.tasks import INPUTS, PREDICTORS
-from mpidl.modeling.inputs import Inputs
 from mpidl.models import MODELS, build_layers
 from mpidl.nn import Dense, Embedding, Flatten, Layer, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec

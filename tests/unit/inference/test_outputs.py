@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.assembly.inputs import Inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.inference.outputs import OUTPUTS, Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Dense, Model, ReLU
 from mpidl.task import TASKS, FieldSpec, InputSpec
 from mpidl.task.spec import TargetSpec

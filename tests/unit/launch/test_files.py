@@ -20,7 +20,7 @@ from mpidl.launch.checkpoints import choose_newest
 from mpidl.launch.files.patterns import CheckpointPattern
 from mpidl.launch.files.record import RunFiles
 from mpidl.launch.files.saving import replace_safely
-from mpidl.observe.verification import read_verification
+from mpidl.report.verification import read_verification
 from tests.jobs.helpers import LIMIT, environment, require, wait_until
 
 # Makes a folder for each run, as Lightning does, and runs HOOK before each epoch.
@@ -273,7 +273,7 @@ import sys, time
 from pathlib import Path
 sys.modules["mpidl.launch.stalls"].FIRST = 0
 sys.modules["mpidl.launch.observer"].POLL = 0.1
-from mpidl.observe.verification import read_verification
+from mpidl.report.verification import read_verification
 while "hangs" not in str(read_verification(Path("run")).lines):
     time.sleep(0.05)
 """

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpidl.fault import flight
+from mpidl.comm.fault import flight
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.settings import ScriptLaunch

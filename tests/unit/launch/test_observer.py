@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 import mpidl
+from mpidl.base.files.sharedfs import kinds
+from mpidl.comm.fault.flight import Event, Flight, Stack
 from mpidl.errors import ConfigError, PlatformError
-from mpidl.fault.flight import Event, Flight, Stack
-from mpidl.files.sharedfs import kinds
 from mpidl.launch import meeting, note_checkpoint, note_resume, stalls, steps
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.meeting import meet

@@ -18,7 +18,7 @@ def distributed(is_available, is_initialized):
 
 
 class Hook:
-    """Stands for an entry of `mpidl.patches`."""
+    """Stands for an entry of `mpidl.base.patches`."""
 
     def __init__(self):
         self.calls = []
@@ -57,7 +57,7 @@ def modules(monkeypatch):
 def test_only_unconnected_ranks_are_warned_of_spawning(
     imported, is_unused, is_connected, warns, modules, monkeypatch, capsys
 ):
-    monkeypatch.setattr("mpidl.patches.private.is_group_unused", lambda: is_unused)
+    monkeypatch.setattr("mpidl.base.patches.private.is_group_unused", lambda: is_unused)
     modules.update(imported)
     assert remedies.is_connected() == is_connected
     for ranks in (1, 2):

@@ -8,10 +8,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from mpidl.base.patches import replace  # noqa: E402
+from mpidl.base.patches.loaders import observe_loaders  # noqa: E402
 from mpidl.launch.verify.history import SamplePosition  # noqa: E402
 from mpidl.launch.verify.samples import SampleVerifier  # noqa: E402
-from mpidl.patches import replace  # noqa: E402
-from mpidl.patches.loaders import observe_loaders  # noqa: E402
 
 data = torch.utils.data
 ROWS = torch.arange(1.0, 65)[:, None]

@@ -9,11 +9,11 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from mpidl.base.patches import replace  # noqa: E402
 from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.launch import observer  # noqa: E402
 from mpidl.launch.verify import script, verifier  # noqa: E402
-from mpidl.observe.verification import read_verification, store_finding  # noqa: E402
-from mpidl.patches import replace  # noqa: E402
+from mpidl.report.verification import read_verification, store_finding  # noqa: E402
 
 optim, schedulers = torch.optim, torch.optim.lr_scheduler
 SAVED = 6

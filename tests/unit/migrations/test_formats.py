@@ -15,12 +15,12 @@ from mpidl.checkpoint.stores import node_memory
 from mpidl.cli.main import main
 from mpidl.cluster.records import Submission, load_records, save_script
 from mpidl.collectives.dispatch import TABLE_VERSION, load_table
+from mpidl.comm.fault import flight
 from mpidl.data.loading.sampler import sample_numbers
-from mpidl.data.prepare.growing.records import RECORD_VERSION
 from mpidl.data.schema import manifest
 from mpidl.data.storage.described.origins_file import load_origins, with_origins
+from mpidl.data.writing.records import RECORD_VERSION
 from mpidl.errors import DataError
-from mpidl.fault import flight
 from mpidl.inference.results.journal import JOURNAL_VERSION
 from mpidl.migrations import STEPS
 from mpidl.migrations.opening import FORMATS

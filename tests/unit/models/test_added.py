@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import asdict
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.log import route_messages
 from mpidl.config import Config, load_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.inference.predict import Predictor
-from mpidl.log import route_messages
 from mpidl.models.weights.formats import OwnFormat
 from mpidl.train.state.kept_choices import follow_checkpoint
 from mpidl.train.trainer import Trainer

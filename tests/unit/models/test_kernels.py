@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import route_messages
 from mpidl.errors import ConfigError
-from mpidl.log import route_messages
 from mpidl.models import build_layers
 from mpidl.models.custom import as_stored
 from mpidl.models.summary import say_remarks
@@ -97,15 +97,15 @@ def test_auto_leaves_slow_shapes_in_pytorch_and_says_so(tmp_path: Path) -> None:
 
 
 def test_auto_does_not_convert_without_the_c_kernels(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("mpidl.nn.torch.convert.speed.supported_levels", list)
+    monkeypatch.setattr("mpidl.adapter.convert.speed.supported_levels", list)
     assert [layer.kind for layer in build(tmp_path, kernels="auto")[0].layers] == ["torch"]
 
 
 def test_ranks_that_divide_heads_begin_with_their_part() -> None:
     import torch
 
-    from mpidl.nn.torch.convert.conversion import Conversion
-    from mpidl.nn.torch.convert.weights import state_of
+    from mpidl.adapter.convert.conversion import Conversion
+    from mpidl.adapter.convert.weights import state_of
 
     module = torch.nn.TransformerEncoderLayer(8, 2, 8, 0.0, batch_first=True)
     found = Conversion(module, (3, 8)).make()

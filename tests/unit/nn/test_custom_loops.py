@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from mpidl import create_ops, nn
-from mpidl.accelerator.process import this_process
+from mpidl.base.accelerator.process import this_process
 from mpidl.optim import SGD
 from mpidl.testing import GradientError, check_gradients
 

@@ -11,7 +11,7 @@ from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 
-from mpidl.nn.torch.loss import TorchLoss  # noqa: E402
+from mpidl.adapter.loss import TorchLoss  # noqa: E402
 
 # Each one is written for `o` and `y` of the same shape.
 PAIRED = {

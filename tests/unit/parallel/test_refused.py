@@ -74,7 +74,7 @@ def test_samples_that_the_first_layer_needs_whole(
 @pytest.mark.parametrize("axis", ["tensor", "pipeline", "sequence", "expert"])
 def test_a_pytorch_module_is_not_sharded(axis: str) -> None:
     torch = pytest.importorskip("torch")
-    from mpidl.nn.torch.module import TorchModule
+    from mpidl.adapter.module import TorchModule
 
     layers = [TorchModule(lambda: torch.nn.Linear(8, 8))]
     reject_torch_module(layers, ParallelConfig())

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from mpidl.comm.fault import flight
 from mpidl.comm.phases import PHASES
-from mpidl.fault import flight
 
 STEPS = 400
 

@@ -7,10 +7,10 @@ import pandas as pd
 import pytest
 from msgspec.structs import replace
 
+from mpidl.assembly.baselines.scoring import LINEAR, Baseline
+from mpidl.assembly.history.copies import estimate_copies
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError
-from mpidl.modeling.baselines.scoring import LINEAR, Baseline
-from mpidl.modeling.history.copies import estimate_copies
 from tests.support.training.outcome import (
     command,
     in_temporary_folder,  # noqa: F401

@@ -97,7 +97,7 @@ def test_a_rollout_shows_its_error_by_lead_time():
 @pytest.mark.parametrize("task", ["regression", "segmentation"])
 def test_evaluate_plots_the_same(task, monkeypatch):
     pytest.importorskip("matplotlib")
-    from mpidl.observe import plot
+    from mpidl.report import plot
 
     x = np.random.default_rng(0).normal(size=(20, 16, 16, 1)).astype("f4")
     shard_arrays({"x": x, "y": x if task == "regression" else (x[..., 0] > 0).astype("u1")}, 19)

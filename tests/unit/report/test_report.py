@@ -15,13 +15,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from mpidl.assembly.history.leaks import explain_label
 from mpidl.checkpoint.origin import TENSOR_CORES
 from mpidl.cli.main import main
 from mpidl.errors import DataError
-from mpidl.modeling.history.leaks import explain_label
-from mpidl.observe.chart import Chart, Line
 from mpidl.report import page
 from mpidl.report.advice import advise, idle_tensor_cores, slow_rank
+from mpidl.report.chart import Chart, Line
 from mpidl.report.facts import Rank, RunFacts, read_facts
 from mpidl.report.svg import draw_chart, thin
 from tests.support.raising import raises

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.assembly.baselines.scoring import Baseline
 from mpidl.cli.main import main
-from mpidl.modeling.baselines.scoring import Baseline
-from mpidl.observe.metrics import read_metrics
 from mpidl.report.comparison import BaselineComparison
+from mpidl.report.metrics import read_metrics
 from mpidl.report.stored import COMPARISON, PICTURES, RESULT_FILES
 from mpidl.storage import Operation, is_sealed
 from mpidl.task.variables import Quantity

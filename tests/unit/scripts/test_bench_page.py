@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from mpidl.observe.table import markdown_table
+from mpidl.report.table import markdown_table
 from tests.paths import ROOT
 
 pytestmark = pytest.mark.ci

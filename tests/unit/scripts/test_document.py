@@ -42,7 +42,7 @@ def test_a_page_that_is_not_is_found(document: Any) -> None:
 @pytest.mark.ci
 @pytest.mark.static
 def test_every_loss_and_environment_variable_is_on_it(document: Any) -> None:
-    from mpidl.environment import VARIABLES
+    from mpidl.base.environment import VARIABLES
     from mpidl.nn import LOSSES
 
     text = document.PAGE.read_text()

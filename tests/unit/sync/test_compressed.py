@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from numpy.testing import assert_array_equal
 
+from mpidl.assembly.build import build_strategy
 from mpidl.config import SyncConfig
-from mpidl.modeling.build import build_strategy
 from mpidl.options import Place
 from mpidl.sync import RunInfo, StepScalars
 from tests.support.strategies.training import flat_of

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.assembly.baselines import scoring
 from mpidl.cli.main import main
 from mpidl.data.storage.arrays.stored_array import StoredArray
-from mpidl.modeling.baselines import scoring
 from mpidl.nn import LossResult
 from mpidl.report.stored import COMPARISON, PICTURES
 from mpidl.task import FieldSpec, InputSpec, blocks

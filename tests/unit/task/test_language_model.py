@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.assembly.inputs import choose_task
 from mpidl.config import Config, build_config
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.errors import MpidlError
-from mpidl.modeling.inputs import choose_task
 from tests.support.raising import raises
 
 

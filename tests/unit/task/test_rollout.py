@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from mpidl.assembly.inputs import Inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError, DataError
-from mpidl.modeling.inputs import Inputs
 from mpidl.models import build_layers
 from mpidl.nn import LossResult, Model
 from mpidl.task import FieldSpec, InputSpec, TargetSpec, TaskData

@@ -9,9 +9,9 @@ pytest.importorskip("torch")
 
 PROGRAM = """
 import sys, torch, mpidl
-from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
-from mpidl.nn.torch.module import TorchModule
-from mpidl.patches.private import TorchDispatchMode
+from mpidl.adapter.batch_norm import NormReduction, synchronize_batch_norm
+from mpidl.adapter.module import TorchModule
+from mpidl.base.patches.private import TorchDispatchMode
 
 class Net(torch.nn.Module):
     def __init__(self):

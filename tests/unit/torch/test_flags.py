@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpidl.nn.torch.flags import using_flags  # noqa: E402
+from mpidl.adapter.flags import using_flags  # noqa: E402
 
 matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
 UNSET = {"tf32": None, "benchmark": None, "deterministic": None}

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpidl.nn.torch import memory
+from mpidl.adapter import memory
 
 TRIM, MMAP, MIB = -1, -3, 1 << 20
 

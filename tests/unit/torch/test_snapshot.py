@@ -16,9 +16,9 @@ from mpidl.errors import CheckpointError
 
 torch = pytest.importorskip("torch")
 
-from mpidl.nn.torch.snapshot import codec  # noqa: E402
-from mpidl.nn.torch.snapshot.known import KnownCode  # noqa: E402
-from mpidl.usercode import generators  # noqa: E402
+from mpidl.adapter.snapshot import codec  # noqa: E402
+from mpidl.adapter.snapshot.known import KnownCode  # noqa: E402
+from mpidl.base.usercode import generators  # noqa: E402
 
 Point = namedtuple("Point", "x y")
 Phase = enum.Enum("Phase", "WARM DECAY")

@@ -9,11 +9,11 @@ from functools import partial
 import numpy as np
 import pytest
 
+from mpidl.base.files import outages
+from mpidl.base.files.lock import LOCK_NAME
 from mpidl.checkpoint.file.writer import PendingBlocks
 from mpidl.comm import codec
 from mpidl.errors import CheckpointError, ConfigError, RunLockError, SecurityError
-from mpidl.files import outages
-from mpidl.files.lock import LOCK_NAME
 from mpidl.fleet.stopping import stops
 from mpidl.optim import RunState
 from mpidl.storage import Operation

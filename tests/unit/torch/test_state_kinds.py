@@ -14,7 +14,7 @@ from mpidl.errors import CheckpointError
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
-from mpidl.nn.torch.tracking.attributes import Attributes  # noqa: E402
+from mpidl.adapter.tracking.attributes import Attributes  # noqa: E402
 from mpidl.torch.trainers.local import LocalState  # noqa: E402
 from tests.unit.torch import state_kinds  # noqa: E402
 from tests.unit.torch.state_kinds import KINDS, Net, Number, Record  # noqa: E402

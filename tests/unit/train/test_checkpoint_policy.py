@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.log import route_messages
 from mpidl.checkpoint.restarts import MAX_FAILED_RESTARTS
-from mpidl.log import route_messages
 from tests.support.checkpoints.files import save
 
 

@@ -5,10 +5,10 @@ import os
 import numpy as np
 import pytest
 
+from mpidl.assembly.evaluate import evaluate
+from mpidl.assembly.inputs import Inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import MpidlError
-from mpidl.modeling.evaluate import evaluate
-from mpidl.modeling.inputs import Inputs
 from mpidl.nn import CrossEntropy, Dense, Model
 from tests.gpu.mock_cupy import memory
 from tests.gpu.mock_cupy.settings import configured

@@ -13,7 +13,7 @@ from tests.support.queued import queued_step
 from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
-from tests.unit.nn import dynamic_modules as modules  # noqa: E402
+from tests.unit.adapter import dynamic_modules as modules  # noqa: E402
 
 
 @pytest.fixture

@@ -17,13 +17,13 @@ import mpidl
 from mpidl.checkpoint import read_checkpoint
 from mpidl.checkpoint.file.layout import PendingBlocks
 from mpidl.cli.main import main
+from mpidl.comm.fault import clock
 from mpidl.config import build_config
 from mpidl.config.recommended import apply_recommended
 from mpidl.data.storage.arrays import tasks
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.fault import clock
-from mpidl.observe.metrics import MetricsLog, read_metrics
-from mpidl.observe.progress import Progress
+from mpidl.report.metrics import MetricsLog, read_metrics
+from mpidl.report.progress import Progress
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.state.output_folder import prepare_folder
 from tests.support.training.callbacks import (

@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.base.files.sharedfs import PageWriter
 from mpidl.checkpoint.file.layout import PendingBlocks
 from mpidl.checkpoint.restarts import read_restarts
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.checkpoint.stores.node_memory import agree_on_folder
 from mpidl.config import build_config
 from mpidl.errors import ConfigError, UnreadableError
-from mpidl.files.sharedfs import PageWriter
 from mpidl.task.spec import InputSpec, TargetSpec
 from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.trainer import Trainer

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.base.usercode.code import Code
 from mpidl.checkpoint import list_checkpoints
 from mpidl.cli.main import main
 from mpidl.errors import ConfigError
-from mpidl.observe.metrics import read_metrics
-from mpidl.usercode.code import Code
+from mpidl.report.metrics import read_metrics
 from tests.support.raising import raises
 from tests.support.training.callbacks import (  # noqa: F401
     Hooks,
@@ -24,7 +24,7 @@ from tests.support.training.callbacks import (  # noqa: F401
     project,
     train,
 )
-from tests.unit.nn.lightning_modules import CLASSIFIER
+from tests.unit.adapter.lightning_modules import CLASSIFIER
 
 pytestmark = [pytest.mark.peer, pytest.mark.slow]
 BATCH = 12  # the last batch is smaller

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files.lock import LockFile
 from mpidl.checkpoint.restarts import read_restarts
 from mpidl.checkpoint.retention import PROVISIONAL
 from mpidl.data import ShardWriter
 from mpidl.errors import CheckpointError, DataError, RunLockError
-from mpidl.files.lock import LockFile
 from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.sync import StepScalars

@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.base.usercode.stored_models import StoredFile, StoredModel
 from mpidl.cli.main import main
 from mpidl.config import build_config
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights import save_weights
-from mpidl.usercode.stored_models import StoredFile, StoredModel
 from tests.support.custom_runs import FILE, start
 from tests.support.raising import raises
 

@@ -15,9 +15,9 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.log import route_messages
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
-from mpidl.log import route_messages
 from mpidl.optim import RunState
 from tests.support.checkpoints.files import meta, read_own, save
 from tests.support.raising import raises

@@ -16,8 +16,8 @@ from tests.support.queued import queued_step
 from tests.support.training.device_step import batch, train
 
 torch = pytest.importorskip("torch")
-from mpidl.nn.torch.loss import TorchLoss  # noqa: E402  (needs PyTorch)
-from mpidl.nn.torch.module import TorchModule  # noqa: E402
+from mpidl.adapter.loss import TorchLoss  # noqa: E402  (needs PyTorch)
+from mpidl.adapter.module import TorchModule  # noqa: E402
 
 pytestmark = [pytest.mark.environments("host", "cupy"), pytest.mark.ci, pytest.mark.slow(on="cupy")]
 

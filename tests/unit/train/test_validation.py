@@ -13,8 +13,8 @@ from mpidl import checkpoint as ckpt
 from mpidl.cli.main import main
 from mpidl.config import build_config, load_config
 from mpidl.errors import ConfigError, DataError
-from mpidl.observe.metrics import read_metrics
 from mpidl.report.facts import read_facts
+from mpidl.report.metrics import read_metrics
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.trainer import Trainer
 from tests.support.training.trainer import Recorder

@@ -21,10 +21,10 @@ from mpidl.backend.cuda.checks.verdict import (
     locate_gpu,
     save_verdict,
 )
-from mpidl.environment import outside_job
+from mpidl.base.environment import outside_job
+from mpidl.base.files.decoding import decode_json
+from mpidl.base.log import logger
 from mpidl.errors import UNDECODABLE, BackendError
-from mpidl.files.decoding import decode_json
-from mpidl.log import logger
 
 COMMAND = (sys.executable, "-m", "mpidl.backend.cuda.checks.trials")
 PATIENCE = 60.0  # timeout of one test in seconds, including kernel compilation

@@ -21,9 +21,9 @@ import msgspec
 import mpidl
 from mpidl.backend import kernels
 from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
+from mpidl.base.files import write_file
+from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE
-from mpidl.files import write_file
-from mpidl.files.decoding import decode_json
 
 COMPILING = "compiling"  # name of the precompilation step, whose failure is ignored
 PATIENCE = 600  # seconds that ranks wait while another rank tests their GPU

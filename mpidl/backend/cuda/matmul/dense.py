@@ -17,7 +17,7 @@ from mpidl.backend.cuda.matmul.cublaslt import Epilogue
 from mpidl.backend.cuda.matmul.gemm import Products, align, gemm
 from mpidl.backend.cuda.matmul.plan import FAST_ALIGNMENT, bytes_of_bits
 from mpidl.backend.cuda.matmul.stacks import MAX_BATCH, StackedProducts
-from mpidl.log import logger
+from mpidl.base.log import logger
 
 GRADIENTS = {"relu": Epilogue.DRELU, "gelu_tanh": Epilogue.DGELU}
 # A weight gradient with more rows than this multiple of its size needs split-K, on which the

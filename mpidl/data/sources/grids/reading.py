@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.log import logger
 from mpidl.comm import launcher
 from mpidl.data.schema.grid import MAX_COORDINATE, FieldGrid, GridAxis, GridCoordinate
 from mpidl.data.schema.packing import Packing
@@ -34,7 +35,6 @@ from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.described.slices import to_class_name
 from mpidl.data.storage.hdf5 import trusted_dataset
 from mpidl.errors import DataError, UnreadableError
-from mpidl.log import logger
 
 ATTRIBUTES = ("units", "calendar", "standard_name", "long_name", "axis", "positive")
 MAX_LISTED = 64  # names in the attribute `coordinates`

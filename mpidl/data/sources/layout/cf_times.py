@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.extras import load_extra
 from mpidl.data.schema.plan import OPEN, ReadingPlan
-from mpidl.extras import load_extra
 
 # Length in days, as UDUNITS defines it, of the time units that cftime rejects in most calendars
 _OTHER_UNITS = {"week": 7, "common_year": 365, "month": 365.242198781 / 12, "year": 365.242198781}

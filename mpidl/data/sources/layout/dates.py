@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.extras import load_extra
 from mpidl.data.schema.description import GREGORIAN
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.grid import GridCoordinate
@@ -18,7 +19,6 @@ from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds
 from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
-from mpidl.extras import load_extra
 
 DATE = r"\d{4}(?:-\d\d?(?:-\d\d?(?:[T ]\d\d(?::\d\d(?::\d\d)?)?)?)?)?"
 EPOCH = "seconds since 1970-01-01"

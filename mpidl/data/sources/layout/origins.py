@@ -13,6 +13,8 @@ import numpy as np
 from msgspec import UNSET, UnsetType
 from numpy.typing import NDArray
 
+from mpidl.base.files.outages import ignoring_all_but_outages
+from mpidl.base.log import logger
 from mpidl.data.schema.axes import MAP_AXES
 from mpidl.data.schema.description import GREGORIAN, SampleBlocks, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.plan import OPEN, ReadingPlan
@@ -28,8 +30,6 @@ from mpidl.data.sources.layout.places import (
 from mpidl.data.sources.layout.skipped_steps import SKIP, select_missing_rows
 from mpidl.data.sources.source import Source, read_column, read_values
 from mpidl.errors import MpidlError
-from mpidl.files.outages import ignoring_all_but_outages
-from mpidl.log import logger
 from mpidl.migrations.recovery.gaps import guess_gaps
 
 MAX_ID_LENGTH = 256  # characters; a longer string is text

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files.sharedfs import PAGE
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.stored_array import ByteSource, StoredArray
-from mpidl.files.sharedfs import PAGE
 
 SPAN_BYTES = 16 << 20  # limit on a read that covers several requested positions
 Box = Sequence[range]  # one range for each axis

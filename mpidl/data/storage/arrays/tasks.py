@@ -15,8 +15,8 @@ from functools import partial
 from threading import Event
 from typing import TypeVar
 
+from mpidl.base.files.outages import retry_io
 from mpidl.data.storage.staged_copy import raise_if_canceled
-from mpidl.files.outages import retry_io
 
 MIN_TASK_BYTES = 256 << 10  # a smaller task does not repay its time under the GIL
 MAX_TASK_BYTES = 4 << 20  # bounds each thread's buffer

@@ -11,13 +11,13 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.base.messages import list_names
 from mpidl.data.storage.arrays.array_header import describe_storage, has_declared_fill
 from mpidl.data.storage.arrays.blank_rows import are_blank, find_blank_rows
 from mpidl.data.storage.arrays.chunk_table import locate_chunks
 from mpidl.data.storage.arrays.file_bytes import FileBytes
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from mpidl.messages import list_names
 
 MAX_LISTED = 3
 PROBED_ROWS = 16  # of a range without chunks

@@ -15,6 +15,9 @@ from unicodedata import normalize
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.files.outages import (
+    retrying,
+)
 from mpidl.data.schema.categories import ANY_CASE, match_spelling
 from mpidl.data.schema.description import FieldSlice, SampleBlocks, SampleTable
 from mpidl.data.schema.field import WHOLE, Field, Part
@@ -28,9 +31,6 @@ from mpidl.data.storage.arrays.slabs import SlabArray, to_ranges
 from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.errors import DataError
-from mpidl.files.outages import (
-    retrying,
-)
 
 UseFile = Callable[[str], AbstractContextManager[ShardFile]]
 # Receives an open array, its block, and the positions, rows and steps of the requested samples

@@ -8,10 +8,12 @@ from pathlib import Path
 
 import numpy as np
 
+from mpidl.assembly.units import UnitConverter
 from mpidl.backend.contract.basic import Nonlinearity
+from mpidl.base.files import partial_path, prepare_partial, publish, sync, writing
+from mpidl.base.files.permissions import keep_permissions
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError
-from mpidl.files import partial_path, prepare_partial, publish, sync, writing
-from mpidl.files.permissions import keep_permissions
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
 from mpidl.inference.chain.graph import (
     MAX_PARAMETERS,
@@ -28,8 +30,6 @@ from mpidl.inference.export.c.verify import verify_source
 from mpidl.inference.export.formats import AUTO, Exporter
 from mpidl.inference.export.ranges import read_training_range
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
-from mpidl.modeling.units import UnitConverter
 from mpidl.models.weights.module import find_module_source, refresh_module
 from mpidl.nn.frozen import TORCH
 from mpidl.storage import choose_protection

@@ -17,16 +17,16 @@ import torch
 from numpy.lib.stride_tricks import as_strided
 from torch import Tensor
 
+from mpidl.adapter.tensors import Arguments, channels_second, to_channels_last
+from mpidl.adapter.verify import watch
+from mpidl.adapter.verify.attributes import list_causes, sandbox
+from mpidl.base.patches import private
+from mpidl.base.usercode.code import explain
 from mpidl.inference.chain.graph import DenseGraph, Ids, NotDenseError, Operand, is_constant
 from mpidl.inference.export.c.operations import OPERATIONS, UnsupportedFormError
 from mpidl.inference.export.completeness import refuse_incomplete
 from mpidl.nn.fields import FieldBatch
 from mpidl.nn.specs import Shape
-from mpidl.nn.torch.tensors import Arguments, channels_second, to_channels_last
-from mpidl.nn.verify import watch
-from mpidl.nn.verify.attributes import list_causes, sandbox
-from mpidl.patches import private
-from mpidl.usercode.code import explain
 
 CONSTANT = -1  # in a shadow. A lower number marks the result of an unsupported operation.
 UNSAFE_VIEWS = "_unsafe_view", "unsafe_split"  # views that PyTorch does not declare as such

@@ -17,14 +17,14 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
+from mpidl.adapter.verify.compare import FLOAT32_TOLERANCE, Batch
+from mpidl.base.files.memory import create_memory_file
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError
-from mpidl.files.memory import create_memory_file
 from mpidl.inference.chain.graph import Floats
 from mpidl.inference.export.probes import list_probes, read_real_samples
 from mpidl.inference.export.verify import HALF_TOLERANCE, computes_in_16_bits, run_network
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
-from mpidl.nn.verify.compare import FLOAT32_TOLERANCE, Batch
 from mpidl.task import Task
 from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.limits import LimitProjection

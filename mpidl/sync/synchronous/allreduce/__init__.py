@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from mpidl.registry import export_lazily
+from mpidl.base.registry import export_lazily
 from mpidl.sync.synchronous.allreduce.strategy import AllReduce
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.accelerator.array import TensorArray
-from mpidl.accelerator.cupy_view import cupy_on, has_cupy_view
 from mpidl.backend import Array
+from mpidl.base.accelerator.array import TensorArray
+from mpidl.base.accelerator.cupy_view import cupy_on, has_cupy_view
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.transport import CommunicationThread, SideStream, array_module, host_view

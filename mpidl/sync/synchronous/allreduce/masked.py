@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.extras import load_extra
 from mpidl.collectives import Group, all_gather, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.compression import Compressor, Layout
-from mpidl.extras import load_extra
 
 INFO = b"mpidl masked sum 1"
 KEY = 32  # bytes

@@ -10,10 +10,10 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
+from mpidl.base.log import logger
 from mpidl.collectives import all_gather, all_reduce, all_to_all
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import OneOf, Section

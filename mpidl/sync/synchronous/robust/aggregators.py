@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
+from mpidl.base.registry import Registry
 from mpidl.comm.transport import array_module
-from mpidl.registry import Registry
 
 COLUMNS = 1 << 14  # of a block that stays in the cache
 ROUNDS, CLOSE = 12, 1e-4  # of Weiszfeld's algorithm; relative change at which it ends

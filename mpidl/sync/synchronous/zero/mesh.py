@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from mpidl.base.log import logger
 from mpidl.collectives import Group
 from mpidl.collectives.group import share_within_run
 from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.errors import ConfigError
-from mpidl.log import logger
 
 
 @dataclass(frozen=True)

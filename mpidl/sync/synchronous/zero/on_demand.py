@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from mpidl.adapter.sharded.requests import ShardingProtocol, ShardRequest
 from mpidl.backend import Array
 from mpidl.comm.transport import SideStream, follow
 from mpidl.nn import FlatParameters, ParameterShard
-from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardRequest
 from mpidl.sync.synchronous.zero.storage import PartitionedStorage, ShardLayout, Windows
 
 

@@ -39,7 +39,7 @@ class Zero(SynchronousStrategy):
 
     From stage 2 on, a bucket's full gradients exist only until the backward pass leaves its layers
     and reduce-scatters them. In stage 3, a bucket's parameters are gathered when a pass reaches its
-    first layer; for PyTorch modules, buckets consist of submodules (see `mpidl.nn.torch.sharded`).
+    first layer; for PyTorch modules, buckets consist of submodules (see `mpidl.adapter.sharded`).
 
     In stage 2, a PyTorch module is split into buckets of whole tensors, unless it communicates in
     its backward pass (synchronized batch norm): ranks could then order the collectives differently.

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from mpidl.accelerator.array import TensorArray
-from mpidl.nn.torch.step.terms import ReturnedTerm
+from mpidl.adapter.step.terms import ReturnedTerm
+from mpidl.base.accelerator.array import TensorArray
 from mpidl.sync import StepScalars
 from mpidl.train.step.components import PendingResult, StepBatch, StepOptions
 from mpidl.train.step.custom.engine import CustomPasses

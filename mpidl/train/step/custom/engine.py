@@ -21,11 +21,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.comm import phases
-from mpidl.data.custom.dropping import unmarked
-from mpidl.errors import MpidlError
-from mpidl.modeling.custom.build import step_layer
-from mpidl.modeling.custom.forward import (
+from mpidl.adapter.device import device_of
+from mpidl.adapter.step.gather import GatheredTensor
+from mpidl.adapter.step.layer import TRAINING, StepModule
+from mpidl.adapter.step.terms import allowing_nonfinite, divide_or_zero, parse_result, step_error
+from mpidl.assembly.custom.build import step_layer
+from mpidl.assembly.custom.forward import (
     BatchPeers,
     Call,
     ExpectedReturn,
@@ -36,10 +37,9 @@ from mpidl.modeling.custom.forward import (
     PeerFailure,
     diverged,
 )
-from mpidl.nn.torch.device import device_of
-from mpidl.nn.torch.step.gather import GatheredTensor
-from mpidl.nn.torch.step.layer import TRAINING, StepModule
-from mpidl.nn.torch.step.terms import allowing_nonfinite, divide_or_zero, parse_result, step_error
+from mpidl.comm import phases
+from mpidl.data.custom.dropping import unmarked
+from mpidl.errors import MpidlError
 from mpidl.optim import RunState
 from mpidl.step import StepContext
 from mpidl.sync import StepScalars

@@ -7,16 +7,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Literal
 
+from mpidl.adapter.lightning.classes import is_lightning
+from mpidl.assembly.custom.batches import BatchSource, select_fields
+from mpidl.assembly.custom.build import step_layer
+from mpidl.assembly.custom.evaluate import EvaluationPlan, evaluate_steps
+from mpidl.assembly.inputs import Inputs
+from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.plan import RunPlan
 from mpidl.errors import ConfigError, nearest
-from mpidl.log import logger
-from mpidl.modeling.custom.batches import BatchSource, select_fields
-from mpidl.modeling.custom.build import step_layer
-from mpidl.modeling.custom.evaluate import EvaluationPlan, evaluate_steps
-from mpidl.modeling.inputs import Inputs
-from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.step import StepContext
 from mpidl.task import AUTO, Evaluation
 from mpidl.task.spec import StepData

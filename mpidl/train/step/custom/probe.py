@@ -8,20 +8,20 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.adapter.batch_norm import BatchNormCalls
+from mpidl.adapter.step.layer import TRAINING, StepModule
+from mpidl.adapter.step.split import find_split_difference
+from mpidl.adapter.step.terms import parse_result
+from mpidl.assembly.custom.batches import BatchSource
+from mpidl.assembly.custom.forward import GatherPending
+from mpidl.assembly.custom_loss import PER_MICRO_BATCH as SETTING
+from mpidl.base.log import logger
+from mpidl.base.usercode.code import explain
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
 from mpidl.data.custom.dropping import open_batch
 from mpidl.errors import ConfigError
-from mpidl.log import logger
-from mpidl.modeling.custom.batches import BatchSource
-from mpidl.modeling.custom.forward import GatherPending
-from mpidl.modeling.custom_loss import PER_MICRO_BATCH as SETTING
-from mpidl.nn.torch.batch_norm import BatchNormCalls
-from mpidl.nn.torch.step.layer import TRAINING, StepModule
-from mpidl.nn.torch.step.split import find_split_difference
-from mpidl.nn.torch.step.terms import parse_result
 from mpidl.step import StepContext
-from mpidl.usercode.code import explain
 
 MAX_SAMPLES = 12
 BATCHES = 3

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.adapter.step.terms import LOSS, ReturnedTerm, check_total_count
+from mpidl.assembly.custom.forward import BatchPeers, MicroPass
 from mpidl.collectives import all_reduce
 from mpidl.errors import NumericsError
-from mpidl.modeling.custom.forward import BatchPeers, MicroPass
-from mpidl.nn.torch.step.terms import LOSS, ReturnedTerm, check_total_count
 from mpidl.sync import StepScalars
 from mpidl.train.step.components import StepComponents
 

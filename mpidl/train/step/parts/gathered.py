@@ -15,16 +15,16 @@ from typing import cast
 import msgspec
 import numpy as np
 
+from mpidl.adapter.loss import LossParameters
+from mpidl.adapter.module import TorchModule
+from mpidl.assembly.custom.forward import BatchPeers, PassEvent, PeerFailure
+from mpidl.assembly.custom_loss import refuse_gather
 from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.errors import MpidlError, is_out_of_memory
-from mpidl.modeling.custom.forward import BatchPeers, PassEvent, PeerFailure
-from mpidl.modeling.custom_loss import refuse_gather
 from mpidl.nn import LossResult, ModelBackward
 from mpidl.nn.frozen import LOSS, TORCH
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.torch.loss import LossParameters
-from mpidl.nn.torch.module import TorchModule
 from mpidl.sync import StepScalars
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.parts.batch_passes import ModelPasses

@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING
 
+from mpidl.assembly.evaluate import TermSums
 from mpidl.comm import phases
-from mpidl.modeling.evaluate import TermSums
 from mpidl.sync import StepScalars
 from mpidl.sync.conflicts import reject_conflicts
 from mpidl.train.optimization.module_optimizers import (
@@ -22,7 +22,7 @@ from mpidl.train.step.components import PendingResult, StepBatch
 from mpidl.train.step.parts.execution import StepExecutor
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.optim import Evaluated
+    from mpidl.adapter.optim import Evaluated
 
 PhaseResult = Callable[[], tuple[StepScalars, TermSums]]  # waits for the passes of one phase
 

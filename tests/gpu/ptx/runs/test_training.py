@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from tests.gpu.ptx.runs.helpers import WHOLE, interpret
 from tests.support.commands import series
 from tests.support.jobs.small_run import blobs, write

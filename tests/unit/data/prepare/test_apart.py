@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from mpidl.data.prepare.isolation import run_apart
 from mpidl.errors import ConfigError, DataError, MpidlError, UnreadableError
+from mpidl.importers.planning.isolation import run_apart
 from tests.support.raising import raises
 
 pytestmark = pytest.mark.ci

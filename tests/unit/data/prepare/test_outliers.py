@@ -43,7 +43,7 @@ def list_warnings(folder):
     [{}, {"commits": True}, {"commits": True, "direct": True}, {"shared": True}, {"missing": True}],
 )
 def test_an_overflow_is_published_and_named(options, capsys, monkeypatch):
-    monkeypatch.setattr("mpidl.data.prepare.growing.choice.DIRECT_BYTES", 1)
+    monkeypatch.setattr("mpidl.data.writing.choice.DIRECT_BYTES", 1)
     write(-1.7e308, bad=(0, 5), **options)
     messages = capsys.readouterr().err
     manifest = read_dataset("flow")[1]

@@ -9,13 +9,13 @@ import h5py
 import numpy as np
 import pytest
 
+from mpidl.base.files import sharedfs
+from mpidl.base.files.sharedfs import PAGE
 from mpidl.data import ShardWriter
 from mpidl.data.prepare import shared_file
-from mpidl.data.prepare.growing import spool
 from mpidl.data.storage.arrays.shard_index import read_index
+from mpidl.data.writing import spool
 from mpidl.errors import DataError
-from mpidl.files import sharedfs
-from mpidl.files.sharedfs import PAGE
 from tests.support.data.simulations import read_dataset
 from tests.support.raising import raises
 from tests.support.thread_ranks import on_ranks
@@ -27,7 +27,7 @@ SET = Path("set")
 def _without_mpi_io(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("mpidl.data.storage.hdf5.is_parallel", lambda comm: False)
-    monkeypatch.setattr("mpidl.data.prepare.appending.confirm_shared", lambda *_: None)
+    monkeypatch.setattr("mpidl.data.writing.shard_writer.confirm_shared", lambda *_: None)
 
 
 def write(shares, nodes=1):

@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.assembly.inputs import choose_task
+from mpidl.base.log import route_notes
 from mpidl.config import build_config
-from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from mpidl.log import route_notes
-from mpidl.modeling.inputs import choose_task
+from mpidl.importers.planning.index import IndexOptions, index_files
 from tests.support.raising import raises
 
 pytestmark = pytest.mark.ci

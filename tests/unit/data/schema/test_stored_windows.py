@@ -10,16 +10,16 @@ import pytest
 
 from mpidl.comm.context import Context
 from mpidl.data.prepare import written_source
-from mpidl.data.prepare.split import divide_series
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.field import Part
 from mpidl.data.schema.manifest import load_manifest, parse_manifest
 from mpidl.data.schema.windows import StoredWindows, WindowCutter
 from mpidl.data.sources.selection import subset
-from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, source_from_arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
+from mpidl.importers.common.series.windows import Windows, cut_series
+from mpidl.importers.planning.split import divide_series
 from tests.support.raising import raises
 
 pytestmark = pytest.mark.ci

@@ -17,15 +17,15 @@ from unittest.mock import Mock
 
 import pytest
 
+from mpidl.base.files import partial_path
+from mpidl.cluster import packed_environment as environment
+from mpidl.cluster.packed_environment import PACK, stage_environment
 from mpidl.comm import mpi
 from mpidl.comm.context import hold_environment, init
-from mpidl.data.staging import environment
-from mpidl.data.staging.environment import PACK, stage_environment
 from mpidl.data.staging.stage import close_stagings
 from mpidl.data.staging.store import Lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import MpidlError
-from mpidl.files import partial_path
 from tests.support.raising import raises
 from tests.support.thread_nodes import on_nodes
 

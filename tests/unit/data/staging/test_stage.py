@@ -18,7 +18,6 @@ import pytest
 import mpidl
 from mpidl.comm import losses
 from mpidl.data import Reader
-from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.staging.receiver import CopyTask
 from mpidl.data.staging.stage import Staging, close_stagings, stage
 from mpidl.data.staging.store import Store, describe_original
@@ -26,6 +25,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, RemoteSource, StageConfig
 from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import DataError, MpidlError, RankLostError
+from mpidl.importers.planning.index import IndexOptions, index_files
 from mpidl.storage.sealed import requiring
 from scripts.netns.file_server import FileServer
 from tests.support.raising import raises

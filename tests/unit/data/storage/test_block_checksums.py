@@ -12,7 +12,6 @@ import pytest
 
 from mpidl.data import Reader
 from mpidl.data.admission import DataAccess, manifest_digest, open_signed
-from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.data.storage import reader as reader_module
@@ -20,6 +19,7 @@ from mpidl.data.storage import shard_file
 from mpidl.data.storage.arrays import block_crcs, hash_tree
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
+from mpidl.importers.planning.index import IndexOptions, index_files
 from tests.support.raising import raises
 from tests.support.security.keys import keys as keys
 

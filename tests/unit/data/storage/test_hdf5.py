@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.base.files import read_error
 from mpidl.data import Reader
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import ENOTSUPP, DataError, MpidlError, UnreadableError, errno_of, wrap
-from mpidl.files import read_error
 from tests.support.raising import raises
 
 NOW = {
@@ -210,7 +210,7 @@ FULL = """
 import gc, resource, sys
 import numpy as np
 from mpidl.data.storage.hdf5 import early_allocation, open_file
-from mpidl.files import writing
+from mpidl.base.files import writing
 hard = resource.getrlimit(resource.RLIMIT_FSIZE)[1]
 for options in ({"dcpl": early_allocation()}, {}, {"compression": "gzip"}):
     for limit in (0, 90, 20_000, 140_000):

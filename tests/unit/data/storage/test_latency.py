@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from mpidl.data import Reader
-from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.ranges import list_indices
 from mpidl.data.storage import shard_checks
 from mpidl.data.storage.arrays import latency
@@ -16,6 +15,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import DataError
+from mpidl.importers.planning.index import IndexOptions, index_files
 from tests.support.raising import raises
 from tests.support.threads import TIMEOUT
 

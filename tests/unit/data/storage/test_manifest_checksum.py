@@ -184,7 +184,7 @@ def test_a_replaced_array_gives_its_new_values(folder, capfd):
 def test_look_compares_a_small_dataset_and_says_if_it_does_not(folder, run, monkeypatch):
     assert "checksums" not in run("look", folder).err
     assert damage_shard(folder) in run("look", folder).err
-    monkeypatch.setattr("mpidl.data.prepare.inspection.EAGER_BYTES", 0)
+    monkeypatch.setattr("mpidl.importers.planning.inspection.EAGER_BYTES", 0)
     assert "not compared" in run("look", folder).err
 
 

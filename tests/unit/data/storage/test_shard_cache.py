@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 
 from mpidl.data import LaneSampler, Loader, Reader
-from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.staging.stage import close_stagings, stage
 from mpidl.data.storage import reader as reader_module
 from mpidl.data.storage import shard_cache, shard_file
@@ -23,6 +22,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, StageConfig
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
+from mpidl.importers.planning.index import IndexOptions, index_files
 from tests.support.raising import raises
 from tests.support.security.keys import keys as keys
 from tests.support.threads import TIMEOUT, Pause, descriptor_limit, descriptors_below, in_thread

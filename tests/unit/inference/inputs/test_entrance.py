@@ -8,8 +8,8 @@ import pytest
 import mpidl
 from mpidl.cli.main import main
 from mpidl.data import Reader, ShardWriter
-from mpidl.data.opener.conversion import convert_array, convert_frame
 from mpidl.data.schema.missing import fill_masked
+from mpidl.importers.opener.conversion import convert_array, convert_frame
 
 MASKED = np.ma.masked_equal([[1, 0, 3], [0, 5, 6]], 0)
 FILLED = [[1, np.nan, 3], [np.nan, 5, 6]]

@@ -13,8 +13,8 @@ import pytest
 from pyarrow import parquet
 
 import mpidl
-from mpidl.data.records.reader import TextCursor
 from mpidl.data.storage.hdf5 import open_file
+from mpidl.importers.records.reader import TextCursor
 from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.counter import ChunkCounter
 from mpidl.storage import is_sealed

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.data.formats import open_tables
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
+from mpidl.importers.formats import open_tables
 from mpidl.inference.results.joined import join_predictions
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 

@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mpidl.base.files import lock as lock_file
 from mpidl.comm.context import init
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.errors import DataError
-from mpidl.files import lock as lock_file
 from mpidl.inference.results.layout import Notes, PredictionLayout
 from mpidl.inference.results.lock import lock_partial
 from mpidl.inference.results.store import OtherPrediction, PredictionFile

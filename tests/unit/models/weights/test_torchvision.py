@@ -11,9 +11,9 @@ import pytest
 
 from mpidl.config import load_config
 from mpidl.errors import CheckpointError, ConfigError
+from mpidl.models.pretrained.hub import find_file
 from mpidl.models.weights import load_weights, read_settings, save_tensors
 from mpidl.nn import Model
-from mpidl.pretrained.hub import find_file
 from tests.support.models.weights import make
 
 pytestmark = pytest.mark.slow

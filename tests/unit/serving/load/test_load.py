@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from mpidl.cli.main import main
 from mpidl.errors import MpidlError
-from mpidl.observe.plot import plot_load
+from mpidl.report.plot import plot_load
 from mpidl.serving.client.rest import Address
 from mpidl.serving.load.client import PROTOCOLS, make_infer, random_inputs, read_address
 from mpidl.serving.load.measure import OK, LoadResult, arrivals, closed_loop, open_loop, percentiles

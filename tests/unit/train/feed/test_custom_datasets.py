@@ -10,6 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from mpidl import checkpoint as ckpt  # noqa: E402
+from mpidl.base.usercode.allowed import distrust  # noqa: E402
 from mpidl.checkpoint.settings import read_stored_config  # noqa: E402
 from mpidl.cli.main import main  # noqa: E402
 from mpidl.config import build_config, load_config  # noqa: E402
@@ -17,7 +18,6 @@ from mpidl.data import LaneSampler  # noqa: E402
 from mpidl.data.custom.dataset import CustomDataset  # noqa: E402
 from mpidl.errors import ConfigError, DataError  # noqa: E402
 from mpidl.models.weights.module import refresh_module  # noqa: E402
-from mpidl.usercode.allowed import distrust  # noqa: E402
 from tests.support import custom_datasets  # noqa: E402
 from tests.support.custom_runs import FILE, settings, start, train  # noqa: E402
 from tests.support.raising import raises  # noqa: E402

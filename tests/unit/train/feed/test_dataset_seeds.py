@@ -10,13 +10,13 @@ torch = pytest.importorskip("torch")
 
 import mpidl  # noqa: E402
 from mpidl import checkpoint as ckpt  # noqa: E402
+from mpidl.base.log import route_messages  # noqa: E402
 from mpidl.checkpoint.settings import read_stored_config  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
 from mpidl.data.custom.dataset import CustomDataset  # noqa: E402
 from mpidl.data.custom.reader import ReadJob  # noqa: E402
 from mpidl.errors import ConfigError, DataError  # noqa: E402
 from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader  # noqa: E402
-from mpidl.log import route_messages  # noqa: E402
 from mpidl.models.weights.module import refresh_module  # noqa: E402
 from mpidl.train.feed.custom_data import open_custom_readers  # noqa: E402
 from tests.support import custom_runs, seeded_datasets  # noqa: E402

@@ -10,9 +10,9 @@ import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.cli.main import main
 from mpidl.data import Reader
-from mpidl.data.prepare import split
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import ConfigError, DataError
+from mpidl.importers.planning import split
 from tests.support.custom_runs import settings, start, train
 from tests.support.raising import raises
 

@@ -1,10 +1,10 @@
 """Trains small runs of PyTorch modules and custom losses, on any number of ranks."""
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.log import route_messages
 from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
-from mpidl.log import route_messages
 from mpidl.train.state.kept_choices import follow_checkpoint
 from mpidl.train.trainer import Trainer
 

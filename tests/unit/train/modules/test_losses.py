@@ -21,7 +21,7 @@ EXACT = ("weighted", "ignoring", "selected", "weighted_values", "summed", "sum_p
 @pytest.fixture
 def warnings(monkeypatch):
     texts = []
-    monkeypatch.setattr("mpidl.log.logger.warning", texts.append)
+    monkeypatch.setattr("mpidl.base.log.logger.warning", texts.append)
     return texts
 
 

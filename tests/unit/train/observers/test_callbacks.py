@@ -15,7 +15,7 @@ from mpidl.checkpoint import list_checkpoints, read_checkpoint
 from mpidl.cli.main import main
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
-from mpidl.observe.metrics import read_metrics
+from mpidl.report.metrics import read_metrics
 from mpidl.train.callbacks.runner import decode_callback_state, encode_callback_state
 from mpidl.train.trainer import Trainer
 from tests.support.raising import raises
@@ -159,7 +159,7 @@ def test_a_surviving_rank_keeps_its_state_before_the_first_checkpoint() -> None:
 
 
 def test_stored_settings_cannot_name_callbacks() -> None:
-    from mpidl.usercode.allowed import distrust
+    from mpidl.base.usercode.allowed import distrust
 
     tree = {"data": {"train": "data"}, "train": {"callbacks": ["os:abort", "mlflow"], "seed": 1}}
     assert build_config(distrust(tree), "stored").train.callbacks == ()

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.log import route_messages
-from mpidl.modeling.evaluate import EpochAverage
-from mpidl.observe.metrics import read_metrics
+from mpidl.assembly.evaluate import EpochAverage
+from mpidl.base.log import route_messages
+from mpidl.report.metrics import read_metrics
 from mpidl.sync import StepScalars
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec, Task
 from mpidl.task.classification import Classification

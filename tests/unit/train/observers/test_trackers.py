@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from mpidl.errors import PlatformError
-from mpidl.observe.metrics import read_metrics
-from mpidl.observe.trackers.clients import TrackerSpec
-from mpidl.observe.trackers.follow import MetricsFollower
+from mpidl.report.metrics import read_metrics
+from mpidl.report.trackers.clients import TrackerSpec
+from mpidl.report.trackers.follow import MetricsFollower
 from mpidl.train.observers.events import Observer
 from tests.support.raising import raises
 from tests.support.training.callbacks import Hooks, project, train  # noqa: F401

@@ -11,10 +11,10 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import mpidl  # noqa: E402
+from mpidl.adapter.optim import BoundOptimizers  # noqa: E402
+from mpidl.adapter.snapshot import codec  # noqa: E402
 from mpidl.errors import ConfigError, MpidlError  # noqa: E402
-from mpidl.nn.torch.optim import BoundOptimizers  # noqa: E402
-from mpidl.nn.torch.snapshot import codec  # noqa: E402
-from mpidl.observe.metrics import read_metrics  # noqa: E402
+from mpidl.report.metrics import read_metrics  # noqa: E402
 from mpidl.step import StepContext, activate  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 from tests.support.training.callbacks import (  # noqa: E402, F401

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.base.log import route_messages
 from mpidl.checkpoint.file.reader import read_step
 from mpidl.checkpoint.restarts import read_attempts, read_restarts
 from mpidl.comm import phases
@@ -19,7 +20,6 @@ from mpidl.config.load import WRITER
 from mpidl.data import ShardWriter
 from mpidl.data.storage.folder import STATE
 from mpidl.errors import CheckpointError, ConfigError, DataError, MpidlError, NumericsError
-from mpidl.log import route_messages
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.guard import ReplicaGuard
 from mpidl.train.timetable import Timetable

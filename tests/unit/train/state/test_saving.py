@@ -11,14 +11,14 @@ from pathlib import Path
 import numpy as np
 
 from mpidl import checkpoint as ckpt
+from mpidl.base.files.lock import LockFile
+from mpidl.base.log import route_messages
 from mpidl.checkpoint.file.reader import read_step
 from mpidl.checkpoint.restarts import note_attempt, note_restart, read_attempts, read_restarts
 from mpidl.checkpoint.retention import PROVISIONAL
 from mpidl.config.load import WRITER
 from mpidl.data import ShardWriter
 from mpidl.errors import ConfigError, DataError
-from mpidl.files.lock import LockFile
-from mpidl.log import route_messages
 from mpidl.storage import sealed
 from mpidl.task import Evaluation
 from mpidl.train.state.output_folder import prepare_folder

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from mpidl.base.usercode.construction import constructing
 from mpidl.config.load import WRITER
 from mpidl.data import ShardWriter
 from mpidl.errors import ConfigError, DataError, FrozenWeightsError
 from mpidl.train.state.position import Position
 from mpidl.train.state.saver import Saver
-from mpidl.usercode.construction import constructing
 from tests.support.raising import raises
 from tests.support.training.saved_run import FOLDER, prepared, read_meta, train
 from tests.support.training.saved_run import original as original

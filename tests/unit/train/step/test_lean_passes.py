@@ -9,10 +9,10 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from mpidl import nn  # noqa: E402
+from mpidl.adapter import lean  # noqa: E402
+from mpidl.adapter.module import TorchModule  # noqa: E402
 from mpidl.backend.numpy_ops import NumpyOps  # noqa: E402
 from mpidl.errors import MpidlError  # noqa: E402
-from mpidl.nn.torch import lean  # noqa: E402
-from mpidl.nn.torch.module import TorchModule  # noqa: E402
 from mpidl.optim import SGD  # noqa: E402
 from mpidl.sync import AllReduce  # noqa: E402
 from mpidl.train.step.engine import StepBatch, TrainingStep, passes_of  # noqa: E402

@@ -10,10 +10,10 @@ from torch.optim import lr_scheduler as lrs  # noqa: E402
 
 import mpidl  # noqa: E402
 from mpidl import checkpoint as ckpt  # noqa: E402
+from mpidl.adapter.optim import read_optimizers  # noqa: E402
 from mpidl.cli.main import main  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import ConfigError  # noqa: E402
-from mpidl.nn.torch.optim import read_optimizers  # noqa: E402
 from mpidl.optim import LossScaler  # noqa: E402
 from tests.ranks.optimization import models  # noqa: E402
 from tests.ranks.optimization.runs import Job, X, Y  # noqa: E402

@@ -1,0 +1,136 @@
+"""Finds held-out data that were split anew after a model was trained."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from mpidl.assembly.history.copies import estimate_copies
+from mpidl.base.log import logger
+from mpidl.checkpoint import Meta, read_input_spec
+from mpidl.checkpoint.settings import stored_settings
+from mpidl.data.admission import manifest_digest
+from mpidl.data.schema.manifest import NAME, load_manifest
+from mpidl.data.storage.described.origins_file import load_origins
+from mpidl.errors import MpidlError
+from mpidl.storage import is_sealed
+
+LIKE = "keep the original split, and shard only the new rows: mpidl shard NEW --like TRAINING_SET"
+
+
+def find_validation_digest(meta: Meta) -> str:
+    """Return the digest of the dataset that has selected a run's best model, or ""."""
+    data = meta.config.get("data", {})
+    splits = (split for split in ("validation", "test") if data.get(split))
+    held_out = [repr((data[split], data.get(f"{split}_args"))) for split in splits]
+    if not (held_out and meta.origins):
+        return ""
+    digests = [*meta.origins[-1].data.values()]  # as `DataSets.readers`: training, then held out
+    training = [repr((place, data.get("train_args"))) for place in _list_training(data)]
+    distinct = [*dict.fromkeys(training + held_out)]  # a dataset may serve two splits
+    if len(distinct) == len(digests):
+        return digests[distinct.index(held_out[0])]
+    return next(iter(digests[-len(set(held_out)) :]), "")
+
+
+def _list_training(data: Mapping[str, str | list[str]]) -> list[str]:
+    places = data.get("train", [])
+    return list(places) if isinstance(places, list | tuple) else [str(places)]
+
+
+def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> None:
+    """Warn if a checkpoint may have been trained on samples of these datasets. On one rank."""
+    known = {digest for origin in meta.origins for digest in origin.data.values()}
+    for folder in map(Path, held_out):
+        with suppress(MpidlError, OSError):
+            if not (known and (folder / NAME).is_file()) or manifest_digest(folder) in known:
+                continue
+            if finding := _compare_with_training(meta, checkpoint, folder, known):
+                logger.warning(f"{finding}, so its scores may be too good\n  what to do: {LIKE}")
+                return
+
+
+def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: set[str]) -> str:
+    """Describe the evidence that a dataset which the run never had overlaps its training set."""
+    data = stored_settings(meta, checkpoint).get("data", {})
+    former = [
+        Path(str(data[split])).resolve() for split in ("validation", "test") if data.get(split)
+    ]
+    split_anew = (
+        f"{folder} was split anew after {checkpoint} was written, and may hold samples that the "
+        "model was trained on"
+    )
+    for training in map(Path, _list_training(data)):
+        if _adds_encryption(training, folder):
+            continue
+        if manifest_digest(training) not in known:  # the samples of then are gone
+            is_replaced = folder.resolve() in former or _is_split_of(folder, training)
+            if is_replaced and not _has_same_statistics(meta, checkpoint, training):
+                return split_anew
+        elif share := estimate_copies(training, folder):
+            return (
+                f"{checkpoint} was trained on about {100 * share:.0f} % of the samples of {folder}"
+            )
+        elif _is_split_of(folder, training) and _has_other_training_part(folder, training):
+            return split_anew
+    return ""
+
+
+def _adds_encryption(other: Path, named: Path) -> bool:
+    """Return whether reading a dataset that the user has not named would encrypt the results."""
+    return is_sealed(other / NAME) and not is_sealed(named / NAME)
+
+
+def _find_sibling(folder: Path, training: Path) -> Path:
+    return folder.resolve().parent / training.absolute().name
+
+
+def _is_split_of(folder: Path, training: Path) -> bool:
+    """Return whether `--split` has made a dataset from a file that `training` comes from too."""
+    sibling = _find_sibling(folder, training)
+    if not (sibling / NAME).is_file() or _adds_encryption(sibling, folder):
+        return False
+    return bool(_list_sources(folder) & _list_sources(sibling) & _list_sources(training))
+
+
+def _list_sources(folder: Path) -> set[str]:
+    manifest = load_manifest(folder)
+    origins = load_origins(folder, manifest) if manifest.origins else None
+    return set(origins.blocks.paths) - {""} if origins else set()
+
+
+def _has_other_training_part(folder: Path, training: Path) -> bool:
+    sibling = _find_sibling(folder, training)
+    ours = _list_means(sibling)
+    theirs = _list_means(training)
+    return not all(_contains(ours, mean) and _contains(theirs, mean) for mean in ours | theirs)
+
+
+def _contains(means: set[tuple[float, ...]], wanted: tuple[float, ...]) -> bool:
+    """Compare up to rounding, since other shards sum the same samples in another order."""
+    return any(len(mean) == len(wanted) and all(map(_is_close, mean, wanted)) for mean in means)
+
+
+def _is_close(first: float, second: float) -> bool:
+    return math.isclose(first, second, rel_tol=1e-11)
+
+
+def _list_means(folder: Path) -> set[tuple[float, ...]]:
+    """Return the means of the fields and of their channels, which identify a set of samples."""
+    means = set()
+    for field in load_manifest(folder).fields.values():
+        if field.statistics is not None:
+            means |= {(field.statistics.mean,), field.statistics.channel_means}
+    return means
+
+
+def _has_same_statistics(meta: Meta, checkpoint: Path, training: Path) -> bool:
+    """Return whether the training samples have only been sharded again."""
+    if not meta.inputs:
+        return False
+    spec = read_input_spec(meta, str(checkpoint))
+    fields = (*spec.features, *spec.target.fields)  # `data.mean` replaces the features' means
+    means = _list_means(training) - {(0.0,)}
+    return any(_contains(means, field.center or field.without_log().mean) for field in fields)

@@ -1,0 +1,1 @@
+"""What the importers share: labels, joins, selections, alignment of grids, and images."""

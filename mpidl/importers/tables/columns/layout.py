@@ -1,0 +1,485 @@
+"""Decides the type and role of each table column, and the field that it belongs to."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+from msgspec import structs
+
+from mpidl.base.log import WarningText
+from mpidl.base.messages import MessageText, Option, Phrase, list_names
+from mpidl.data.schema.categories import match_spelling
+from mpidl.data.schema.field import plain_name
+from mpidl.data.schema.plan import ColumnPlan, Role
+from mpidl.data.schema.plan_options import SCALED, write_option
+from mpidl.data.sources.questions import IMPUTE, collect_error, combine_errors, suggest_option
+from mpidl.data.sources.source import Roles
+from mpidl.errors import DataError, Reason, with_reason
+from mpidl.importers.common.labels import doubtful_words
+from mpidl.importers.tables.columns.choice import ColumnRoles
+from mpidl.importers.tables.columns.encoding import Fields, check_labels, make_slots
+from mpidl.importers.tables.columns.kinds import (
+    FEW,
+    MAX_ONE_HOT,
+    Column,
+    DecimalMarks,
+    class_spellings,
+    decide,
+    gaps_of,
+    is_dated,
+    is_id,
+    may_be_days,
+    why_measured,
+)
+from mpidl.importers.tables.columns.profile import COMMA, Profile
+from mpidl.importers.tables.source import cell_error
+
+BAD_FLAG = -9.99e-29  # Sea-Bird's instruments write it for a missing value
+MIN_NAMES = 4  # different strings in a line that is reported as a header, not cell by cell
+FEATURES = ("number", "word", "class")  # kinds that features can have
+_MONTHS = "%Y%m"  # numbers such as 202401 are dates only in a time series
+_IMPUTE = MessageText(Phrase("shard", "shard"), " with ", IMPUTE)
+_doubtful_words = lru_cache(256)(doubtful_words)  # columns often have the same categories
+_OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
+
+
+class TableLayout(NamedTuple):
+    """The types of a table's columns and their mapping to fields.
+
+    Attributes:
+        columns: The plan of each column, in file order.
+        key: The column that identifies samples.
+        dates: The date columns, if the table holds time series.
+        arrays: The list columns.
+        notes: Notes for the user on decisions that are not obvious.
+    """
+
+    columns: dict[str, ColumnPlan]
+    fields: Fields
+    key: str | None
+    dates: tuple[str, ...]
+    arrays: tuple[str, ...]
+    notes: tuple[str, ...]
+
+    @property
+    def class_names(self) -> tuple[str, ...] | None:
+        """Return the class names of a single string label, or None."""
+        labels = self.fields.labels
+        return (self.columns[labels[0]].words or None) if len(labels) == 1 else None
+
+
+class Planner(NamedTuple):
+    """Infers the types and roles of a table's columns.
+
+    Attributes:
+        profiles: Cell statistics of each column that was read.
+        marks: The table's decimal marks.
+        units: The unit of each column for which the file states one.
+        counters: The columns that number the rows, which are no features.
+    """
+
+    names: Sequence[str]
+    profiles: Mapping[str, Profile]
+    choice: ColumnRoles
+    roles: Roles
+    where: str
+    marks: DecimalMarks
+    units: Mapping[str, str] = {}
+    counters: Collection[str] = ()
+
+    def plan(self, arrays: Sequence[str]) -> TableLayout:
+        """Return the layout of the table, whose list columns are `arrays`.
+
+        Raises:
+            DataError: Columns do not fit their roles, or have missing values that are not allowed.
+                The message lists all of them.
+        """
+        errors: list[DataError] = []
+        labels = self._decide_all(self.choice.labels, arrays, errors)
+        gappy = self._find_binary_gaps(labels)
+        if gappy and not self.roles.missing:
+            remedy = MessageText("add ", IMPUTE, ", so that the loss ignores gaps, or fill them")
+            errors.append(self._gap_error(gappy, "label", remedy))
+        for name in (name for name in labels if name not in arrays and not gappy):
+            with collect_error(errors):
+                self._check_label(name, labels[name])
+        with collect_error(errors):
+            check_labels(labels, arrays, self.where)
+        if errors and self.choice.optional:
+            labels, errors = {}, []  # prediction needs no labels
+        others = [name for name in self.names if name not in labels]
+        decided = labels | self._decide_all(others, arrays, errors)
+        plans = {name: decided[name] for name in self.names if name in decided}
+        features = self._features(plans, labels)
+        scalars = [name for name in features if name not in arrays and name in plans]
+        for name in scalars:
+            with collect_error(errors):
+                self._check_feature(name, plans[name])
+        if errors:
+            raise self._find_line_of_names(errors) or combine_errors(errors[:MAX_ONE_HOT])
+        # In a series, past labels are features.
+        if not features and not (labels and (self.roles.plan.series or self.roles.only_labels)):
+            raise DataError(
+                "has no other column that can be a feature" if labels else "has no features",
+                file=self.where,
+                remedy="add columns with numbers, or specify a column's type, as in --read "
+                "NAME=word; for free text in Parquet, Arrow or JSONL files, add --text NAME",
+            )
+        for name in features:
+            taken = (name == "features" and scalars) or (name == "label" and labels)
+            if name in arrays and taken:
+                raise DataError(
+                    f"a column of lists cannot be called {name!r}: the name is reserved for the "
+                    "field that combines the scalar columns",
+                    file=self.where,
+                    column=name,
+                    remedy="rename it",
+                )
+        return self._layout(plans, tuple(labels), features, tuple(arrays))
+
+    def _find_binary_gaps(self, labels: Mapping[str, ColumnPlan]) -> str:
+        """Return a column with a gap, if the labels are several columns of 0 and 1; else ""."""
+        are_binary = len(labels) > 1 and all(
+            name in self.profiles
+            and plan.kind == "class"
+            and not plan.words
+            and {*self.profiles[name].values} <= {0, 1}
+            for name, plan in labels.items()
+        )
+        return next((name for name in labels if are_binary and self.profiles[name].missing), "")
+
+    def _find_line_of_names(self, errors: Sequence[DataError]) -> DataError | None:
+        """Return one error if the failed columns have different strings in the same line."""
+        profiles = [self.profiles.get(str(error.column)) for error in errors]
+        cells = [p.first["word"] for p in profiles if p and p.plain and "word" in p.first]
+        places, strings = {place for place, _ in cells}, {string for _, string in cells}
+        is_one_line = len(places) == 1 and min(places).startswith("line")
+        if not is_one_line or 2 * len(strings) <= len(errors) or len(strings) < MIN_NAMES:
+            return None
+        place, string = cells[0]
+        return DataError(
+            f"{place} has strings such as {string[:40]!r} in {len(cells)} numeric columns, so the "
+            "file may have several headers",
+            file=self.where,
+            remedy="add --header-row N, where N is the number of the line with the column names "
+            "directly above your data; or skip lines with --skip-rows N or --comment PREFIX",
+        )
+
+    def _decide_all(
+        self, names: Sequence[str], arrays: Sequence[str], errors: list[DataError]
+    ) -> dict[str, ColumnPlan]:
+        """Return the plans of the columns that have one, and add the others' errors to `errors`."""
+        plans = {}
+        for name in names:
+            with collect_error(errors):
+                plans[name] = self._decide(name, arrays)
+        return plans
+
+    def _decide(self, name: str, arrays: Sequence[str] = ()) -> ColumnPlan:
+        specified = self.choice.of(name)
+        if name in arrays:
+            return ColumnPlan(specified.kind or "number", why="it holds lists")
+        if name not in self.profiles:
+            why = "as requested" if specified.kind == "drop" else "the model does not need it"
+            return ColumnPlan(specified.kind or "drop", why=why)
+        if name in self.counters:
+            return ColumnPlan("drop", why="it numbers the rows")
+        named = name in self.choice.features
+        is_label = name in self.choice.labels
+        profile = self.profiles[name]
+        if name in self.choice.learned and not profile.cells and self.roles.missing:
+            return structs.replace(
+                specified, kind=specified.kind or "number", why="it has no values"
+            )
+        series = self.roles.plan.series
+        is_time = series is not None and name in series.order
+        if is_time and profile.stamps and profile.plain == profile.cells:
+            specified = structs.replace(specified, kind=specified.kind or "date")
+        is_key = name == self.roles.split_by or (series is not None and name in series.by)
+        if is_key and not (named or is_label) and is_id(name, specified):
+            specified = structs.replace(specified, kind="id")  # even if it has fractions
+        if self.roles.keeps_bad_cells and specified.kind == "number" and not specified.words:
+            profile = _without_words(profile)
+        imputes = self.roles.missing and not self.roles.defers_gaps
+        try:
+            plan = decide(
+                Column(name, profile, specified, is_label, named, self.where, self.marks, imputes)
+            )
+        except DataError:
+            is_unused = specified.role == "other" or (self.choice.features and not named)
+            if not is_unused or is_label or name in self.choice.series:
+                raise
+            plan = ColumnPlan("drop", why="it is not needed, and its type is ambiguous")
+        if is_time and plan.kind != "date" and profile.words:  # strings do not sort by time
+            raise not_a_time(profile.first["word"], name, self.where)
+        is_guess = is_label and plan.kind == "class" and not (specified.kind or plan.words)
+        if is_guess and (why := why_measured(name, profile, in_series=series is not None)):
+            plan = structs.replace(plan, kind="number", why=why)
+        if plan.form == _MONTHS and profile.plain and not specified.kind and series is None:
+            plan = structs.replace(plan, kind="number", form=None, why="all cells are numbers")
+        unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
+        return structs.replace(plan, unit=unit) if unit else plan
+
+    def _features(
+        self, columns: Mapping[str, ColumnPlan], labels: Mapping[str, ColumnPlan]
+    ) -> tuple[str, ...]:
+        """Return the named feature columns, or else all suitable columns."""
+        if self.choice.features:
+            return tuple(self.choice.features)
+        return tuple(
+            name
+            for name, plan in columns.items()
+            if name not in labels
+            and plan.kind in FEATURES
+            and self.choice.of(name).role not in ("other", "label")
+            and (name != self.roles.split_by or plan.kind == "number")
+        )
+
+    def _check_feature(self, name: str, plan: ColumnPlan) -> None:
+        """Reject a feature of an unusable type, or with missing values that are not allowed."""
+        if plan.kind not in FEATURES:
+            raise DataError(
+                f"the column {name!r} is not a number, because {plan.why}",
+                file=self.where,
+                column=name,
+                remedy="drop it, or specify its type, as in "
+                f"{write_option('--read', name, 'word')}",
+            )
+        is_allowed = self.roles.missing or self.roles.keeps_bad_cells
+        if gaps_of(self.profiles[name], plan) and not is_allowed:
+            text = self.profiles[name].first["gap"][1]
+            remedy = _IMPUTE + ", fill the gap, or remove that row or column"
+            is_open = plan.kind == "word" and name not in self.choice.learned
+            if is_open and text in class_spellings(self.profiles[name]):
+                remedy += (
+                    f"; if {text!r} is a category, add {write_option('--read', name, 'class')}"
+                )
+            raise self._gap_error(name, "value", remedy)
+
+    def _check_label(self, name: str, plan: ColumnPlan) -> None:
+        """Reject missing labels, unless the label is continuous and missing values are allowed."""
+        profile = self.profiles[name]
+        continuous = plan.kind == "number"
+        if plan.kind not in FEATURES:
+            raise DataError(
+                f"the label column {name!r} cannot be a label: {plan.why}",
+                file=self.where,
+                column=name,
+                option="--label",
+                remedy=MessageText("name another column with ", Option("--label")),
+            )
+        is_allowed = self.roles.unlabeled or (continuous and self.roles.missing)
+        if is_allowed or self.roles.keeps_bad_cells or not gaps_of(profile, plan):
+            return
+        remedy: str = "add " + suggest_option("--skip-unlabeled") + ", or fill the gap"
+        if continuous:
+            remedy = _IMPUTE + ", add --skip-unlabeled, or fill the gap"
+        elif not plan.words:
+            number = write_option("--read", name, "number")
+            remedy += f"; for measurements instead of classes, add {number} and --missing mean"
+        if profile.first["gap"][0].startswith("line"):
+            remedy += "; skip lines that hold no data with --header-row, --skip-rows, --skip-footer"
+        raise self._gap_error(name, "label", remedy)
+
+    def _gap_error(self, name: str, what: str, remedy: str) -> DataError:
+        """Return the error for the first missing cell of a column."""
+        place, text = self.profiles[name].first["gap"]
+        what = f"{place} has no {what}{f' ({text!r})' if text else ''} in column {name!r}"
+        error = DataError(what, file=self.where, column=name, remedy=remedy)
+        return with_reason(Reason.BAD_SAMPLE, error)
+
+    def _layout(
+        self,
+        columns: dict[str, ColumnPlan],
+        labels: tuple[str, ...],
+        features: Sequence[str],
+        arrays: tuple[str, ...],
+    ) -> TableLayout:
+        slots = make_slots(columns, [name for name in features if name not in arrays])
+        ids = [
+            name for name, plan in columns.items() if plan.kind == "id" and name in self.profiles
+        ]
+        number = next((name for name in ids[:1] if _has_integer_ids(self.profiles[name])), None)
+        real = [name for name in labels if name not in arrays and columns[name].kind == "number"]
+        dtype = np.float64 if all(self.profiles[name].whole for name in real) else np.float32
+        binary = bool(self._find_binary_gaps({name: columns[name] for name in labels}))
+        if binary:
+            real, dtype = list(labels), np.float32
+        lists = tuple(name for name in features if name in arrays)
+        used: dict[str, Role] = dict.fromkeys(features, "feature")
+        used |= dict.fromkeys(labels, "label")
+        kept = {
+            name: _choose_dtype(profile)
+            for name, profile in self.profiles.items()
+            if name not in used and self._should_keep(name, columns[name])
+            if not self._why_not_kept(name, columns[name])
+        }
+        fields = Fields(
+            slots, lists, labels, np.dtype(dtype) if real else None, number, kept, binary
+        )
+        planned = {
+            name: structs.replace(plan, role=used.get(name, "other"), kept=name in kept or None)
+            for name, plan in columns.items()
+        }
+        dates = [name for name in self.profiles if columns[name].kind == "date"]
+        dates = [] if self.roles.plan.series is None else dates
+        notes = group_notes((name, self._note(name, planned[name])) for name in self.profiles)
+        return TableLayout(planned, fields, next(iter(ids), None), tuple(dates), arrays, notes)
+
+    def _should_keep(self, name: str, plan: ColumnPlan) -> bool:
+        return bool(self.choice.of(name).kept) and plan.kind == "number"
+
+    def _why_not_kept(self, name: str, plan: ColumnPlan) -> str:
+        """Return why a numeric column cannot be a field of its own, or ""."""
+        profile = self.profiles[name]
+        if name in ("features", "label", "id") or not plain_name(name):
+            return "a field cannot have this name; to keep it, use --rename"
+        if gaps_of(profile, plan):
+            return f"{profile.first['gap'][0]} has no value; to keep it, fill the gaps"
+        if profile.low == -np.inf or profile.high == np.inf:
+            return "it has infinite values"
+        return ""
+
+    def _note(self, name: str, plan: ColumnPlan) -> str:
+        """Return a note that explains a non-obvious decision about a column, or ""."""
+        profile, known = self.profiles[name], self.choice.of(name)
+        if name in self.choice.learned:
+            new = list_unknown(profile, plan) if self.roles.missing else []
+            if not new:
+                return ""
+            return WarningText(f"unknown categories, such as {new[0]!r}, count as missing values")
+        if plan.kept:
+            note = "kept as a field that is no input; to drop it, use --read NAME=drop"
+            return "" if self.choice.learned else note
+        if plan.role == "other" and self._should_keep(name, plan):
+            return f"ignored, as {self._why_not_kept(name, plan)}"
+        if plan.role == "other" and not (known.kind or known.role or self.choice.features):
+            if name == self.roles.split_by:
+                return "not an input, as it decides the split"
+            word = _feature_word(profile)
+            more = f"; to train on it, add --read NAME={word}" if word else ""
+            more += " and --missing mean" if more and profile.missing else ""
+            return f"ignored, as {plan.why}{more}"
+        if plan.kind == "word" and plan.role == "feature":
+            doubts = _doubtful_words(plan.words, "categories")
+            more = f"; {doubts[0]}" if doubts else ""
+            if spelled := sorted(profile.gaps.keys() & plan.words):
+                more += f" (--missing-value NAME={spelled[0]}: a missing value)"
+            if gaps := sorted(class_spellings(profile).difference(plan.words)):
+                more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
+            if len(plan.words) == 1 and not profile.missing:
+                more += "; it is constant, so --read NAME=drop loses nothing"
+            amount = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
+            return f"{amount}, one-hot encoded{more}"
+        is_guess = plan.role == "label" and known.kind is None
+        most = FEW if self.roles.plan.series is None else 2
+        if is_guess and plan.kind == "class" and not plan.words:
+            count, classes = len(profile.values), int(profile.extent[1]) + 1
+            if count > most or 2 * count < classes:
+                rows = f", of which {count:,} occur" if count < classes else ""
+                return f"{classes:,} classes{rows}; if these are measurements, add --real-labels"
+        amounts = is_guess and plan.kind == "number"
+        if amounts and profile.whole and profile.plain:
+            return f"a continuous target, as {plan.why}; for classes add --read NAME=class"
+        is_unproven = self.marks.separator == ";" and not (self.marks.point or plan.form)
+        if plan.kind == "number" and profile.grouped and is_unproven and not known.form:
+            return "points are decimal marks; if they separate thousands, add --read NAME=comma"
+        return _numbers_note(name, plan, profile, told=known.kind is not None)
+
+
+def list_unknown(profile: Profile, plan: ColumnPlan) -> list[str]:
+    """Return the strings of a one-hot column that are none of its categories."""
+    if plan.kind != "word" or not plan.words:
+        return []
+    return sorted({*map(match_spelling(plan.words, plan.form), profile.strings)} - {*plan.words})
+
+
+def _without_words(profile: Profile) -> Profile:
+    """Return the profile of only the numbers of a column, if it has any."""
+    if not profile.plain + profile.written:
+        return profile
+    return structs.replace(profile, words=0, dates=0)
+
+
+def not_a_time(cell: tuple[str, str], name: str, where: str) -> DataError:
+    """Return the error for a cell of a time column that cannot be parsed."""
+    example = write_option("--time-format", name, "%d.%m.%Y %H:%M")
+    remedy = f"correct that cell, or specify the column's format, as in {example}"
+    return cell_error(cell, name, where, "which is not a valid date or time", remedy)
+
+
+def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) -> str:
+    """Return a note on a numeric column, or ""; `told` means that the user set its type."""
+    if plan.form == COMMA:
+        return "numbers have decimal commas: 1,5 is 1.5"
+    if plan.kind == "number" and (plan.form or plan.unit) and "written" in profile.first:
+        other = "" if told else _other_reading(plan, profile)
+        return f"numbers are written as {profile.first['written'][1]!r}{other}"
+    if plan.kind == "number" and not told and profile.stamps and profile.plain and is_dated(name):
+        return "read as numbers; if they are months (202401 is January), add --read NAME=date"
+    if plan.kind == "number" and not told and may_be_days(name, profile):
+        return (
+            "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
+        )
+    is_flagged = math.isclose(profile.low, BAD_FLAG, rel_tol=1e-6)
+    mark = profile.sentinel or ((BAD_FLAG, False) if is_flagged else None)
+    if mark and plan.kind == "number" and not plan.missing and not told:
+        return (
+            f"{mark[0]:g} is far from all other numbers; if it means a missing value, add "
+            f"--missing-value NAME={mark[0]:g} --missing mean"
+        )
+    return ""
+
+
+def _other_reading(plan: ColumnPlan, profile: Profile) -> str:
+    """Return the end of a note on numbers with letters, which names their other reading."""
+    if plan.unit == SCALED:
+        return ", and the letter is a multiplier"
+    if not (plan.unit or "").isalpha() or len(profile.strings) > MAX_ONE_HOT:
+        return ""
+    return ", and the unit is dropped; if they are categories, add --read NAME=word"
+
+
+def _feature_word(profile: Profile) -> str:
+    """Return the --read keyword that would make a column a feature, or ""."""
+    if not profile.cells or profile.dates == profile.cells:
+        return ""
+    if profile.plain + profile.written == profile.cells:
+        return "number"
+    return "word" if len(profile.strings) <= MAX_ONE_HOT else ""
+
+
+def group_notes(notes: Iterable[tuple[str, str]]) -> tuple[str, ...]:
+    """Return one note for each distinct non-empty text among the pairs (column, text)."""
+    names_by_note: dict[str, list[str]] = {}
+    for name, text in notes:
+        names_by_note.setdefault(text, []).append(name)
+    grouped = []
+    for text, names in names_by_note.items():
+        if text:
+            note = _format_note(names, text)
+            grouped.append(WarningText(note) if isinstance(text, WarningText) else note)
+    return tuple(grouped)
+
+
+def _format_note(names: Sequence[str], text: str) -> str:
+    """Prefix a note with its column names. For one column, also replace the placeholder NAME."""
+    if len(names) == 1:
+        text = _OPTION.sub(lambda match: write_option(match[1], names[0], match[2]), text)
+        return f"column {names[0]!r}: {text}"
+    return f"columns {list_names(map(repr, names), 10)}: {text}"
+
+
+def _choose_dtype(profile: Profile) -> str:
+    """Return float32, unless the column has numbers that it would round by more than 1."""
+    return "float64" if max(-profile.low, profile.high) > 2**24 else "float32"
+
+
+def _has_integer_ids(profile: Profile) -> bool:
+    whole = profile.whole and not profile.missing and profile.plain == profile.cells
+    return whole and profile.low > -(2.0**63) and profile.high < 2.0**63
