@@ -127,7 +127,7 @@ _PUBLIC = {
     "step": "",
 }
 # The manual shows these subpackages as attributes too.
-_PACKAGES = ("augment", "compression", "config", "generation", "models", "storage", "sync", "task")
+_PACKAGES = ("compression", "config", "generation", "models", "storage", "sync", "task")
 
 
 def __getattr__(name: str) -> Any:

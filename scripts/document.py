@@ -477,32 +477,20 @@ TIERS = (  # the layers of the first import contract in pyproject.toml
 )
 
 
-def draw_tiers(tiers: dict[str, list[str]]) -> str:
-    """Return the tiers as a stack of boxes."""
-    border = f"+{'-' * 20}+{'-' * 66}+"
-    lines = [f"{border} imports"]
-    for tier, names in tiers.items():
-        for title, row in zip_longest([tier], textwrap.wrap("  ".join(names), 64), fillvalue=""):
-            lines.append(f"| {title:18} | {row:64} |    |")
-    return "\n".join(["```text", *lines, f"{border}    v", "```", ""])
-
-
 def packages() -> str:
-    """Return a picture of the tiers, and a table of the packages and modules of each."""
+    """Return the table of the top-level packages and modules, by tier."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     layers = project["tool"]["importlinter"]["contracts"][0]["layers"]
-    tiers = {tier: layer.split(" : ") for tier, layer in zip(TIERS, layers, strict=True)}
-    tables = [draw_tiers(tiers)]
-    for tier, names in tiers.items():
-        lines = [f"### {tier.capitalize()}", "", "| name | purpose |", "| --- | --- |"]
-        for name in names:
+    lines = ["| tier | package | what belongs there |", "| --- | --- | --- |"]
+    for tier, layer in zip(TIERS, layers, strict=True):
+        names = [name for name in layer.split(" : ") if name != "__main__"]
+        for title, name in zip_longest([f"**{tier}** "], names, fillvalue=""):
             source = ROOT / "mpidl" / f"{name}.py"
             if not source.exists():
                 source = ROOT / "mpidl" / name / "__init__.py"
             purpose = (ast.get_docstring(ast.parse(source.read_text())) or "").splitlines()[0]
-            lines.append(f"| `mpidl.{name}` | {purpose} |")
-        tables.append("\n".join(lines) + "\n")
-    return "\n".join(tables)
+            lines.append(f"| {title}| `{name}` | {purpose} |")
+    return "\n".join(lines) + "\n"
 
 
 def kernels() -> str:

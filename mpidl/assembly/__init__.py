@@ -1,4 +1,4 @@
-"""Model construction, input conversion and evaluation, shared by training and inference.
+"""Fits a model to its data: construction, normalization, units, baselines, `save_model` files.
 
 Concepts and the modules that own them:
 

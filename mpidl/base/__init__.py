@@ -1,1 +1,1 @@
-"""Foundations that know nothing of ranks or models: files, messages, user code and patches."""
+"""Helpers without ranks or models: files, locks, messages, user code, patches of PyTorch."""

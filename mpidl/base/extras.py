@@ -188,7 +188,7 @@ def _find_newest_cuda() -> int | None:
 
 def _requirements(extra: str) -> list[str]:
     """Return an extra's requirements, from the clone or else the installed metadata."""
-    clone = _read_extras(Path(__file__).parents[1] / "pyproject.toml")
+    clone = _read_extras(Path(__file__).parents[2] / "pyproject.toml")
     if extra in clone:
         return clone[extra]
     import importlib.metadata  # slow, and only needed where something is missing

@@ -109,7 +109,7 @@ def locate_pages(text: str) -> str:
         return text
     import re
 
-    package = os.path.dirname(os.path.realpath(__file__))
+    package = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
     manual = os.path.join(package, "_docs")
     if not os.path.isdir(manual):
         manual = os.path.join(os.path.dirname(package), "docs")
@@ -130,7 +130,7 @@ def find_kernels() -> ModuleSpec | None:
     """
     from pathlib import Path
 
-    sources = Path(__file__).parents[1] / "kernels"
+    sources = Path(__file__).parents[2] / "kernels"
     if any(sources.glob("*.so")):
         return _spec(sources)
     installed = (Path(entry, "mpidl", "_kernels") for entry in sys.path if entry)

@@ -1,1 +1,1 @@
-"""The `mpidl` command line, with one module per command."""
+"""The `mpidl` command line: arguments and printed output, with one module per command."""

@@ -1,4 +1,4 @@
-"""Batch scheduler support: submitting jobs, tracking them, and probing clusters.
+"""Batch jobs on SLURM and other schedulers, and `mpidl doctor`'s checks of a machine.
 
 Concepts and the modules that own them:
 

@@ -1,4 +1,4 @@
-"""Collective operations, each written as a schedule: a sequence of communication rounds.
+"""The ring all-reduce and the other collectives, each a schedule of communication rounds.
 
 The same schedule can be executed over MPI, simulated in one process, or used to predict the run
 time for any number of ranks.

@@ -1,4 +1,4 @@
-"""MPI initialization, the job context, rank placement and buffer transport.
+"""MPI start-up, the job context, placement and transport; hangs, faults and lost ranks.
 
 Concepts and the modules that own them:
 

@@ -1,7 +1,8 @@
 """Detects failed ("lost") ranks and interrupts operations that wait for them.
 
 With User-Level Failure Mitigation (ULFM: Bland et al., 2013; `mpirun --with-ft ulfm`), MPI reports
-failed processes instead of aborting the job. `mpidl.comm.fault` rebuilds the job from the survivors.
+failed processes instead of aborting the job. `mpidl.comm.fault` rebuilds the job from the
+survivors.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The run configuration: a TOML file that is validated before training starts."""
+"""The TOML settings of a run: their sections and checks, and what `mpidl init` suggests."""
 
 from mpidl.config.load import Config, build_config, load_config, load_on_root, read_model
 from mpidl.config.sections import (

@@ -1,11 +1,12 @@
-"""Imports, writes, reads, samples and loads sharded datasets.
+"""mpidl's own HDF5 shards: writing, reading, sampling, loading, staging and augmentation.
 
 Concepts and the modules that own them:
 
-* The subpackages, in the order of use. `formats`, `tables` and `records` open foreign files as a
-  `Source` (`sources`). `prepare` writes shards and their manifest (`schema`), which `staging` can
-  copy to the nodes. A training reads them with `storage`, in the order that `loading` draws.
-  `custom` reads a user's dataset object instead.
+* The subpackages, in the order of use. `writing` has `ShardWriter`, whose dataset grows. `prepare`
+  writes a `Source` of known length (`sources`), such as `mpidl.importers` returns. Both give shards
+  and their manifest (`schema`), which `staging` can copy to the nodes. A training reads them with
+  `storage`, in the order that `loading` draws, and varies them with `augment`. `custom` reads a
+  user's dataset object instead.
 * Seeds of a user's samples, for runs and loops: `read_sample` in `custom/dataset.py`.
 * Samples from stored rows: windows, unpacking: `schema/views.py`.
 * Reading HDF5 arrays without HDF5; block checksums: `storage/arrays/stored_array.py`;
@@ -15,9 +16,7 @@ Concepts and the modules that own them:
 * The axes of a field; their arrangement for a run: `schema/axes.py`;
   `mpidl/assembly/fields/arrangement.py`.
 * Boxes of large samples, and samples of different sizes: `volumes.py`.
-* A dataset that grows: journals, commits, parts of samples: `prepare/growing`.
-* Streaming records from files; templates: `records/files.py`; `records/template.py`.
-* Questions about an input file: `sources/questions.py`.
+* Questions about a source: `sources/questions.py`.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""Distribute a custom training loop with any strategy, using the API names of PaddlePaddle Fleet.
+"""Distributes a user's own loop over mpidl's layers or Paddle, with Paddle Fleet's API.
 
     from mpidl import fleet
 

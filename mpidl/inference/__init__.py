@@ -1,4 +1,4 @@
-"""Inference with trained models: prediction, quantization and export.
+"""Uses a trained model: `predict`, `evaluate`, derivatives, quantization, export to C or ONNX.
 
 Concepts and the modules that own them:
 

@@ -1,4 +1,4 @@
-"""`mpidl launch`: runs an unchanged training script as torchrun would, and observes it.
+"""`mpidl launch`: runs and restarts an unchanged script as torchrun would, and observes it.
 
 * `supervisor` starts and restarts the ranks; `rank` prepares a `process` and runs the script in it.
 * `meeting`: the ranks learn each other's hosts through files, so that MPI remains the script's.

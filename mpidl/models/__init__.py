@@ -1,4 +1,4 @@
-"""The registry of built-in models, and the interface of model functions."""
+"""Ready-made architectures, their pretrained weights, and Hugging Face models."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ class ModelFunction(Protocol):
     """A function that builds layers from the input shape, the number of outputs and options.
 
     The options are its keyword-only arguments. Their annotations define the valid range, and the
-    `Args:` section of the docstring describes them. `mpidl.base.registry.options_of` turns them into
-    settings.
+    `Args:` section of the docstring describes them. `mpidl.base.registry.options_of` turns them
+    into settings.
 
     Attributes:
         samples: Kind of samples that the model takes.

@@ -1,12 +1,7 @@
-"""Layers, losses and models over one flat parameter buffer.
+"""mpidl's own layers, losses and models, over one flat parameter buffer.
 
 Concepts and the modules that own them:
 
-* A tensor as an array: `torch/tensors.py`.
-* PyTorch state as bytes: tensors, aliases, classes: `torch/snapshot/codec.py`.
-* PyTorch's precision flags: `torch/flags.py`.
-* Detecting a loss that depends on the batch split: `torch/step/split.py`; from the autograd graph,
-  `torch/step/graph.py`.
 * Sparse gradients of embedding tables; which runs keep them: `rows.py`;
   `mpidl/train/optimization/tables.py`.
 """

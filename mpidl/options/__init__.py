@@ -1,8 +1,8 @@
 """Typed, validated sections of settings.
 
 A `Section` documents its fields under `Attributes:`, from which docs/reference/settings.md is
-generated. Its `check` method rejects invalid combinations. `mpidl.base.registry.Choice` is a section
-that selects an implementation by name.
+generated. Its `check` method rejects invalid combinations. `mpidl.base.registry.Choice` is a
+section that selects an implementation by name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Read the output of runs and present it: HTML reports, advice and the `mpidl top` screen."""
+"""What users see of a run: progress, metrics, plots, traces, reports, advice, predicted speed.
+
+Concepts and the modules that own them:
+
+* Line charts: `chart.py`, rendered by `plot.py` and `svg.py`.
+* Benchmarks, and the models that predict a step's time: `performance`.
+"""
 
 from pathlib import Path
 

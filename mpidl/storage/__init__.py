@@ -1,4 +1,4 @@
-"""The storage interface: every read and write of data, weights and results goes through it.
+"""The layer through which files are read and written, plain or encrypted.
 
 A read checks the access policy, verifies signatures and decrypts. A write encrypts, signs and adds
 an audit record. If the current `Operation` (a command or a run) has read encrypted files, its

@@ -1,4 +1,4 @@
-"""Data-parallel synchronization strategies and their registry.
+"""Data-parallel strategies: all-reduce, ZeRO, local SGD, Hogwild!, parameter servers, gossip.
 
 Concepts and the modules that own them:
 

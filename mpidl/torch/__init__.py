@@ -1,4 +1,4 @@
-"""Distribute an existing PyTorch training loop over MPI ranks.
+"""Distributes a user's own PyTorch loop: `use_all_ranks`, `State`, Horovod's API, c10d.
 
     from mpidl.torch import State, use_all_ranks
 

@@ -1,4 +1,4 @@
-"""The training loop (`trainer`), the training step (`step`), and the components they use.
+"""`mpidl train`: its loop and step, callbacks, evaluation, the trial of recipes, DP-SGD.
 
 Concepts and the modules that own them:
 

@@ -31,8 +31,8 @@ TARGETS = [
         "data/loading data/test_first_window.py data/test_mixing.py",
     ),
     _group(
-        "modeling/evaluate task/metrics",
-        "task modeling/test_evaluate.py train/test_device_evaluation.py "
+        "assembly/evaluate task/metrics",
+        "task assembly/test_evaluate.py train/test_device_evaluation.py "
         "train/test_missing_targets.py",
     ),
     _group(
@@ -52,13 +52,14 @@ TARGETS = [
         "torch/test_positions.py",
     ),
     _group(
-        "data/prepare/appending data/prepare/growing data/schema/unpublished "
-        "data/schema/writer_record files/heartbeat files/interpreter",
-        "data/prepare/test_growing.py data/prepare/test_writer_histories.py "
-        "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py "
-        "data/prepare/test_writer_direct.py data/prepare/test_writer_recovery.py "
-        "data/prepare/test_placing.py files/test_early_sync.py files/test_durability.py "
-        "data/prepare/test_coordinates_once.py",
+        "data/writing data/schema/unpublished data/schema/writer_record base/files/heartbeat "
+        "base/files/interpreter",
+        "data/writing/test_growing.py data/writing/test_writer_histories.py "
+        "data/writing/test_journal.py data/writing/test_parts.py "
+        "data/writing/test_writer_files.py data/writing/test_writer_direct.py "
+        "data/writing/test_writer_recovery.py data/writing/test_placing.py "
+        "base/files/test_early_sync.py base/files/test_durability.py "
+        "data/writing/test_coordinates_once.py",
     ),
     _group(
         "sync/asynchronous sync/synchronous/averaging sync/synchronous/gossip "
@@ -69,34 +70,33 @@ TARGETS = [
     _group("task/rounding", "train/state/test_rewritten_data.py fleet/test_state.py"),
     _group(
         "data/staging",
-        "data/staging data/storage/test_pieces.py files/test_early_sync.py "
-        "files/test_durability.py",
+        "data/staging data/storage/test_pieces.py base/files/test_early_sync.py "
+        "base/files/test_durability.py",
     ),
     _group(
         "distributed/paddle/calls distributed/paddle/spelling distributed/paddle/tasks",
         "collectives/test_paddle_calls.py",
     ),
     _group(
-        "comm/polling comm/thread_level files/memory",
-        "comm/test_polling.py comm/test_thread_level.py files/test_memory_file.py",
+        "comm/polling comm/thread_level base/files/memory",
+        "comm/test_polling.py comm/test_thread_level.py base/files/test_memory_file.py",
     ),
     _group(
-        "data/formats/joined data/storage/arrays/blank_rows data/sources/grids/space "
-        "config/suggest/fields modeling/baselines/groups "
-        "task/constants report/causes",
-        "data/prepare/test_joining.py data/sources/test_bad_chunks.py report/test_curves.py "
-        "modeling/fields/test_sweeps.py modeling/test_groups.py train/state/test_rewritten_data.py "
-        "modeling/fields/test_staggered.py",
+        "importers/formats/joined data/storage/arrays/blank_rows data/sources/grids/space "
+        "config/suggest/fields assembly/baselines/groups task/constants report/causes",
+        "importers/planning/test_joining.py importers/common/test_bad_chunks.py "
+        "report/test_curves.py assembly/fields/test_sweeps.py assembly/test_groups.py "
+        "train/state/test_rewritten_data.py assembly/fields/test_staggered.py",
     ),
     _group(
         "inference/any_model inference/copies migrations/recovery/inputs inference/export/grid "
-        "modeling/lock modeling/handbuilt/disclosure nn/dtypes nn/printing api/rendering "
-        "models/weights/state_dicts files/weight_index backend/subnormals",
+        "assembly/lock assembly/handbuilt/disclosure nn/dtypes nn/printing api/rendering "
+        "models/weights/state_dicts base/files/weight_index backend/subnormals",
         "inference/test_copies.py inference/test_export_grid.py inference/test_untrained.py "
-        "modeling/test_disclosure.py nn/test_printing.py api/test_rendering.py "
-        "models/weights optim/test_subnormals.py files/test_weight_index.py nn/test_dtypes.py "
+        "assembly/test_disclosure.py nn/test_printing.py api/test_rendering.py models/weights "
+        "optim/test_subnormals.py base/files/test_weight_index.py nn/test_dtypes.py "
         "inference/test_trained_threads.py migrations/test_recovered_inputs.py "
-        "modeling/test_lock.py",
+        "assembly/test_lock.py",
     ),
     _group(
         "launch/copies launch/paddle launch/remedies",

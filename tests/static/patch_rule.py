@@ -1,4 +1,4 @@
-"""A lint rule: only `mpidl.base.patches` uses private PyTorch names, or assigns to PyTorch or builtins.
+"""A lint rule: only `base.patches` uses private PyTorch names, or assigns to PyTorch or builtins.
 
 `python -m tests.static.patch_rule` lists the violations. Types are not inferred. A private
 attribute counts as PyTorch's if common PyTorch objects have it, or if mpidl never defines it.
@@ -14,7 +14,7 @@ from collections.abc import Iterator, Set
 from tests.paths import ROOT
 from tests.static.source_tree import parse
 
-PACKAGE = ROOT / "mpidl" / "patches"
+PACKAGE = ROOT / "mpidl" / "base" / "patches"
 OTHER_LIBRARIES = {
     "standard library": "_replace _asdict _make _fields _getframe _current_frames _exit _actions "
     "_current_exceptions "

@@ -14,7 +14,7 @@ from mpidl.errors import MpidlError, is_memory_error
 MAX_FRAMES = 12
 MAX_MESSAGE = 2000  # characters
 
-_PACKAGE = f"{Path(__file__).parents[3]}/"
+_PACKAGE = f"{Path(__file__).parents[2]}/"
 _CALL_WRAPPERS = ("torch/nn/modules/module.py", "torch/utils/_contextlib.py")
 _SHAPE = re.compile(r"shape|channel|size of tensor|dimension|\dD input|Sizes of tensors")
 _INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|found Long|got Long")

@@ -6,7 +6,7 @@ import sysconfig
 from functools import cache
 from pathlib import Path
 
-_MPIDL = Path(__file__).resolve().parents[1]
+_MPIDL = Path(__file__).resolve().parents[2]
 
 
 def is_installed(path: Path) -> bool:

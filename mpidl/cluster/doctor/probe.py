@@ -1,4 +1,4 @@
-"""`python -m mpidl.cluster.doctor.probe`: initialize MPI, import h5py, and print their properties as JSON.
+"""A program that initializes MPI, imports h5py, and prints their properties as JSON.
 
 The probe is a separate process, so that `mpidl doctor` survives an MPI that crashes or hangs.
 """

@@ -1,7 +1,7 @@
 """Poisson sampling: each step includes each sample independently with equal probability.
 
-Differentially private training requires it (`mpidl.train.privacy`). Batches have random sizes, with the
-global batch as their mean.
+Differentially private training requires it (`mpidl.train.privacy`). Batches have random sizes, with
+the global batch as their mean.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The parts of `ShardWriter`, which writes a dataset whose length is not known in advance.
+"""`ShardWriter` (`shard_writer`), which writes a dataset whose length is not known in advance.
 
 An HDF5 dataset is contiguous only if its length is known, so a sample passes three stages:
 

@@ -1,8 +1,8 @@
 """Per-rank journals of the chunks that have been written to a shared prediction file.
 
-Hosts must not update the same page of a file (`mpidl.base.files.sharedfs`). A rank therefore writes only
-whole pages of the prediction file, and appends the remaining bytes and its checksums to its own
-journal.
+Hosts must not update the same page of a file (`mpidl.base.files.sharedfs`). A rank therefore writes
+only whole pages of the prediction file, and appends the remaining bytes and its checksums to its
+own journal.
 """
 
 from __future__ import annotations

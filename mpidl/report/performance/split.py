@@ -1,8 +1,8 @@
 """Compare model-parallel layouts by predicted step time, memory and communication volume.
 
-The prediction uses the code of a real run: `mpidl.report.performance.stages` partitions the layers and
-`mpidl.parallel.pipeline.simulate` simulates the pipeline schedule. Message times come from the cost
-model.
+The prediction uses the code of a real run: `mpidl.report.performance.stages` partitions the layers
+and `mpidl.parallel.pipeline.simulate` simulates the pipeline schedule. Message times come from the
+cost model.
 """
 
 from __future__ import annotations

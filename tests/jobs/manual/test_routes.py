@@ -66,7 +66,7 @@ IMPORTS_ONLY_THE_CORE = """
 import sys, mpidl
 scaling = mpidl.Normalization.from_dataset(model, "shards")
 mpidl.load_model(mpidl.save_model("model.h5", model, scaling, loss=loss, comm=job)).gradient(x[:2])
-for name in "train report observe generation pretrained data.formats".split():
+for name in "train report generation adapter importers models.pretrained".split():
     assert f"mpidl.{name}" not in sys.modules, f"python -X importtime shows what imports {name}"
 """
 

@@ -58,7 +58,9 @@ def test_the_command_names_packages_wherever_mpidl_is(
     """In a clone, beside a project of somebody else, as installed, and copied without metadata."""
     both = f"{shlex.quote(sys.executable)} -m pip install 'pillow>=10' 'fsspec[http]>=2024.6'"
     assert pip_install("images", "remote", "images") == both
-    monkeypatch.setattr("mpidl.base.extras.__file__", str(tmp_path / "mpidl" / "extras.py"))
+    monkeypatch.setattr(
+        "mpidl.base.extras.__file__", str(tmp_path / "mpidl" / "base" / "extras.py")
+    )
     (tmp_path / "pyproject.toml").write_text(
         '[project]\nname = "other"\n[project.optional-dependencies]\nimages = ["x"]\n'
     )

@@ -31,7 +31,7 @@ def test_a_clone_takes_installed_kernels_of_the_same_sources(
     for folder in own, other:
         unbuilt = shutil.ignore_patterns("*.so", "__pycache__")
         shutil.copytree(ROOT / "kernels", folder, ignore=unbuilt)
-    monkeypatch.setattr(installed, "__file__", str(clone / "mpidl" / "installed.py"))
+    monkeypatch.setattr(installed, "__file__", str(clone / "mpidl" / "base" / "installed.py"))
     monkeypatch.setattr(sys, "path", ["", str(clone), str(packages)])
     assert find_kernels() is None
     (other / "libmpidl_cpu_v2.so").touch()

@@ -12,7 +12,7 @@ import sys
 from mpidl.cli.main import main
 
 assert main(["train", "run.toml"]) == 0
-prefixes = ("mpidl.security", "mpidl.train.privacy.steps", "mpidl.train.privacy.passes", "cryptography", "jwt")
+prefixes = ("mpidl.security", "mpidl.train.privacy", "cryptography", "jwt")
 print("loaded:", [name for name in sys.modules if name.startswith(prefixes)])
 """
 RUN = """

@@ -1,4 +1,4 @@
-"""`mpidl.base.patches` holds all patches and private PyTorch names, and the manual lists the patches."""
+"""`base.patches` holds all patches and private PyTorch names, and the manual lists the patches."""
 
 import math
 import re
