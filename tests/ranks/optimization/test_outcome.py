@@ -56,7 +56,7 @@ def test_all_ranks_give_the_result_of_one(context, validation):
 @pytest.mark.ci(on="cuda")
 @pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize(
-    "broken", ["modeling.baselines.scoring._pair", "report.pictures.keeper.SampleKeeper._cut"]
+    "broken", ["assembly.baselines.scoring._pair", "report.pictures.keeper.SampleKeeper._cut"]
 )
 def test_a_failure_on_the_last_rank_gives_one_note(context, broken, monkeypatch):
     if context.rank == context.size - 1:

@@ -162,7 +162,7 @@ def test_a_stop_request_after_the_last_step_skips_them():
     [
         "train.outcome.fit_baselines",
         "train.outcome.compose_pictures",
-        "modeling.baselines.scoring._pair",
+        "assembly.baselines.scoring._pair",
         "report.pictures.keeper.SampleKeeper._cut",
         "report.stored.write_output",
     ],
