@@ -23,6 +23,7 @@ from mpidl.assembly.fields.arrangement import (
     takes_channels_first,
     takes_maps,
 )
+from mpidl.assembly.fields.channels import match_names
 from mpidl.assembly.fields.given_scales import KEYS, read_given, scale_targets
 from mpidl.assembly.normalization import may_take_pretrained
 from mpidl.backend import Array, Ops
@@ -244,7 +245,7 @@ def _describe_features(
     space = find_common_space(gridded, {name: features[name] for name in candidates}, layout)
     if not space:
         layout = _choose_layout(config, features, labels, arrangement)
-    if config.data.layout == "image" and layout != "image":
+    if config.data.layout == "image" and layout != "image" and not config.data.tensors:
         logger.info('data.layout = "image" has no effect, because an axis is named as channels')
     specs = []
     for name, field in features.items():
@@ -267,6 +268,9 @@ def _choose_layout(
         is_named = any(field.axis_names == ("time", "channel") for field in flat.values())
         if has_lines or (is_named and "image" not in (layout, takes)):
             return "series"
+    matrices = [name for name, field in (features | labels).items() if len(field.shape) == 2]
+    if any(any(match_names(entry, matrices).values()) for entry in config.data.tensors or ()):
+        return "series"
     if layout == "image":
         return "image"
     if takes_channels_first(config):

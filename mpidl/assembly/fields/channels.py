@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple, TypeVar
 
@@ -86,6 +86,16 @@ def name_target_channels(task: Regression) -> list[str]:
     return names
 
 
+def match_names(entry: str, known: Collection[str]) -> dict[str, list[str]]:
+    """Return the names that match each of the names and patterns that + joins in an entry."""
+    matches = {}
+    for part in [entry] if entry in known else re.split(r"\s+\+\s+", entry):
+        # Only * is special, since names such as "q[2]" have brackets.
+        pattern = re.sub(r"[\[?]", r"[\g<0>]", part)
+        matches[part] = [part] if part in known else [n for n in known if fnmatchcase(n, pattern)]
+    return matches
+
+
 def select_named(entry: str, known: Mapping[str, Sequence[T]], setting: str, kind: str) -> list[T]:
     """Return the distinct items of a name, of a pattern with *, or of several that + joins.
 
@@ -93,10 +103,7 @@ def select_named(entry: str, known: Mapping[str, Sequence[T]], setting: str, kin
         ConfigError: A name or pattern matches no `kind`.
     """
     selected: list[T] = []
-    for part in [entry] if entry in known else re.split(r"\s+\+\s+", entry):
-        # Only * is special, since names such as "q[2]" have brackets.
-        pattern = re.sub(r"[\[?]", r"[\g<0>]", part)
-        names = [part] if part in known else [n for n in known if fnmatchcase(n, pattern)]
+    for part, names in match_names(entry, known).items():
         if not names:
             what = f"{setting} names {part!r}, which is no {kind}"
             raise ConfigError(what, setting=setting, remedy=nearest(part, known))

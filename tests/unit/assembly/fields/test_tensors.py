@@ -61,3 +61,21 @@ def test_columns_of_a_table(rng):
     for data in {"tensors": ["v_*"]}, {"tensors": ["u_*"], "robust": True}:
         with raises(ConfigError, match="data.tensors"):
             mpidl.fit(table, "y", data=data, **options)
+
+
+@needs_torch
+@pytest.mark.parametrize("shape", [(3, 3), (10, 9), (16, 16)])
+def test_a_tensor_with_two_axes_is_no_image(shape, rng):
+    Path("net.py").write_text(
+        "import torch\n"
+        "class Net(torch.nn.Linear):\n"
+        "    def __init__(self):\n"
+        f"        super().__init__({shape[1]}, {shape[1]})\n"
+        "    def forward(self, x):\n"
+        f"        assert x.shape[1:] == {shape}\n"
+        "        return super().forward(x)\n"
+    )
+    x = rng.normal(size=(40, *shape)).astype("f4")
+    options = {"model": "net.py:Net", "train": {"steps": 1}, "test": None, "verbose": False}
+    run = mpidl.fit({"strain": x}, 2 * x, data={"tensors": ["str*", "label"]}, **options)
+    assert run.predict({"strain": x}).shape == x.shape
