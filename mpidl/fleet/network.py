@@ -99,11 +99,23 @@ class LoopPosition:
 
 
 class StopScalars(StepScalars):
-    """The sums of a step with a stop request. Reading `stop` counts as a call of `should_stop`."""
+    """The sums that a step returns to a loop over `iterate_epochs` if a stop was requested.
 
-    def __getattribute__(self, name: str) -> object:
-        stops.is_announced |= name == "stop"
-        return super().__getattribute__(name)
+    A `break` from an epoch normally skips its remaining steps. If the program breaks because it
+    has seen a stop request, a restart must take these steps. The program sees the request either
+    in `should_stop()` or in `stop`, so both report that to `stops`.
+    """
+
+    @property
+    def stop(self) -> float:
+        """Return the number of ranks that requested a stop, and record that it was seen."""
+        stops.is_announced = True
+        count: float = vars(self)["stop"]
+        return count
+
+    @stop.setter
+    def stop(self, count: float) -> None:
+        vars(self)["stop"] = count  # `row` takes all fields from `vars`, in their order
 
 
 class LoopNetwork:
@@ -291,7 +303,9 @@ class LoopNetwork:
             stops.record(sums.stop)
         self.begin(self.step + 1)
         phases.note_step(self.optimizer, lr, None if position is None else position.reached)
-        return StopScalars(**vars(sums)) if sums.stop and position is not None else sums
+        if sums.stop and position is not None:
+            return StopScalars(**vars(sums))
+        return sums
 
     def _require_count(self) -> None:
         """Raise ConfigError if optimizer moments were loaded without their step count."""

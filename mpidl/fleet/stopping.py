@@ -33,7 +33,8 @@ class Stops:
 
     Attributes:
         agreed: Whether all ranks have learned of a stop request.
-        is_announced: Whether the program on this rank has asked for that request, and got it.
+        is_announced: Whether the program on this rank has seen that request, in the result of
+            `should_stop` or in a step's `StopScalars`.
         has_exited: Whether `iterate_epochs` has raised SystemExit for that request.
         apart: Whether the ranks train asynchronously, in which case each rank stops on its own
             signal.
