@@ -21,8 +21,9 @@ from mpidl.torch.compression import Compression, settings_of
 from mpidl.torch.gradients.step import StepExchange
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.errors import with_horovod_errors
+from mpidl.torch.original_weights import original_weights
 from mpidl.torch.ranks import ProcessSet, group_of, init
-from mpidl.torch.values import copy_parameters, keeping_originals, overwritten
+from mpidl.torch.values import copy_parameters
 
 # Horovod's options after `op`, in its order. The first three only tune how gradients are sent.
 _HOROVOD_OPTIONS = ("gradient_predivide_factor", "num_groups", "groups", "sparse_as_dense")
@@ -107,7 +108,7 @@ class _Distributed(_Mixin):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a step with the gradients of all ranks."""
         self._opt_called = True
-        overwritten.clear()
+        original_weights.clear()
         base: Any = super()
         exchange = self._exchange
         if closure is not None:
@@ -175,7 +176,7 @@ class _Adasum(_Local):
         optimizer: Any = self
         process_set = self._process_set
         private.mark_step_called(optimizer)
-        overwritten.clear()
+        original_weights.clear()
         tensors = [
             p for group in optimizer.param_groups for p in group["params"] if p.requires_grad
         ]
@@ -258,7 +259,7 @@ def DistributedOptimizer(
     elif op == Adasum:
         mixin, optimizer._process_set = _Adasum, process_set
         named = {str(index): tensor for index, tensor in enumerate(optimized_tensors(optimizer))}
-        with keeping_originals(named.values()):
+        with original_weights.saving(named.values()):
             copy_parameters(named, 0, group)
     else:
         exchange = StepExchange(
@@ -297,7 +298,7 @@ def _settings(strategy: str, compression: Any, options: dict[str, Any]) -> SyncC
 
 def _attach(optimizer: Any, exchange: StepExchange) -> None:
     exchange.add_optimizer(optimizer)
-    with keeping_originals(optimized_tensors(optimizer) if exchange.context.rank else ()):
+    with original_weights.saving(optimized_tensors(optimizer) if exchange.context.rank else ()):
         exchange.start()
     exchange.allow_join()
     optimizer._exchange = exchange

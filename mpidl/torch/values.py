@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-import zlib
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -21,17 +19,14 @@ from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.errors import CheckpointError, CollectiveError, DataError
 from mpidl.nn.torch.snapshot import codec
-from mpidl.nn.torch.tensors import assign, flat_bytes
-from mpidl.patches import private
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.calls import agree_on_root
 from mpidl.torch.horovod.errors import with_horovod_errors
+from mpidl.torch.original_weights import is_dense, original_weights
 from mpidl.torch.ranks import ProcessSet, group_of
 
 TENSOR = "\0tensor"  # placeholder key; real keys never start with a NUL character
 _BITS = {torch.bfloat16: torch.int16}  # dtypes that NumPy lacks are viewed as integers
-# By address, until the first step: a fingerprint of the broadcast value, and the rank's own value.
-overwritten: dict[int, tuple[tuple[Any, ...], Any]] = {}
 
 
 @with_horovod_errors
@@ -50,37 +45,10 @@ def broadcast_parameters(
     """
     group, named = resolve_group(group_of(process_set)), _named(params)
     root = agree_on_root("broadcast_parameters", root_rank, group)
-    for tensor in named.values():
-        if _is_dense(tensor) and (entry := overwritten.pop(tensor.data_ptr(), None)):
-            fingerprint, original = entry
-            if group.rank == root and fingerprint == _fingerprint(tensor):
-                assign(tensor, original)
+    if group.rank == root:
+        original_weights.restore(named.values())
+    original_weights.forget(named.values())
     copy_parameters(named, root, group)
-
-
-@contextmanager
-def keeping_originals(tensors: Iterable[Any]) -> Iterator[None]:
-    """Return a context that saves the old values of any tensors overwritten inside it.
-
-    Unlike Horovod's optimizer, `DistributedOptimizer` broadcasts the first rank's parameters. A
-    following `broadcast_parameters` from another root must still send that root's own values.
-    """
-    originals = [(t, t.detach().to("cpu", copy=True)) for t in tensors if _is_dense(t)]
-    yield
-    for tensor, original in originals:
-        if not torch.equal(flat_bytes(tensor).cpu(), flat_bytes(original)):
-            overwritten[tensor.data_ptr()] = _fingerprint(tensor), original
-
-
-def _is_dense(tensor: Any) -> bool:
-    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
-    return is_plain and tensor.layout == torch.strided and not tensor.is_inference()
-
-
-def _fingerprint(tensor: Any) -> tuple[Any, ...]:
-    """Return a tensor's shape, version and checksum, to detect writes (even through `.data`)."""
-    buffer = TensorBuffer(tensor, host=True)
-    return tensor.shape, private.tensor_version(tensor), zlib.crc32(buffer.array.data)
 
 
 def copy_parameters(named: dict[str, Any], root: int, group: ProcessGroup | None) -> None:
@@ -162,7 +130,7 @@ def broadcast_optimizer_state(optimizer: Any, root_rank: int = 0, model: Any = N
     copy_optimizer_state(optimizer, root_rank)
     if not getattr(optimizer, "state", True) and not isinstance(optimizer, torch.optim.SparseAdam):
         for tensor in optimized_tensors(optimizer):
-            if _is_dense(tensor) and tensor.requires_grad and tensor.grad is None:
+            if is_dense(tensor) and tensor.requires_grad and tensor.grad is None:
                 tensor.grad = torch.zeros_like(tensor)
 
 
