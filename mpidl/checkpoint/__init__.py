@@ -13,6 +13,7 @@ Concepts and the modules that own them:
 
 from typing import TYPE_CHECKING
 
+from mpidl.checkpoint.attempts import forget_attempts
 from mpidl.checkpoint.file.arrays import read_checkpoint
 from mpidl.checkpoint.file.format import (
     BEST,
@@ -36,7 +37,6 @@ from mpidl.checkpoint.file.writer import Writing, begin_writing, save, save_file
 from mpidl.checkpoint.restarts import NAME as RESTARTS
 from mpidl.checkpoint.restarts import (
     bad_in_memory,
-    forget_attempts,
     forget_restarts,
     give_up_bad,
     name_in_memory,

@@ -1,26 +1,18 @@
-"""Detects crash loops: counts restarts without progress, to skip a checkpoint or to stop.
+"""Counts the failed restarts from a checkpoint, to skip it in favor of an older one.
 
-Some crashes recur at the same step, and a checkpoint with valid checksums can contain the state
-that causes them. These counts also protect runs that a user's own batch script restarts.
-
-In a submitted job, `note_saved` records the latest checkpoint in the file `MPIDL_SAVED`, in which
-the supervisor (`mpidl.cluster.allocation`) sees the job's progress.
+A checkpoint with valid checksums can contain a state that crashes the first steps after it. A run
+that makes no progress from any checkpoint is stopped by `mpidl.checkpoint.attempts`.
 """
 
 from __future__ import annotations
 
-import re
-import shlex
-from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint, step_in_name
-from mpidl.environment import SAVED
-from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.files import sharedfs, write_file
+from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint
+from mpidl.errors import UNDECODABLE
+from mpidl.files import write_file
 from mpidl.files.decoding import decode_json
 from mpidl.files.outages import (
     ignoring_outages,
@@ -28,54 +20,8 @@ from mpidl.files.outages import (
 )
 from mpidl.log import logger
 
-
-@dataclass(frozen=True)
-class Saved:
-    """A checkpoint that a script has saved after `step` steps."""
-
-    step: int
-    path: Path
-
-    @property
-    def place(self) -> Path:
-        """The path that identifies the run: the folder of a step-N.h5 file, else the file."""
-        return self.path.parent if step_in_name(self.path) >= 0 else self.path
-
-
-def note_saved(path: Path, step: int) -> None:
-    """Record a new checkpoint in the file `$MPIDL_SAVED`, unless a later step is recorded."""
-    if not SAVED.value:
-        return
-    noted, new = read_saved(Path(SAVED.value)), Saved(step, path.absolute())
-    if noted is None or noted.place != new.place or noted.step < new.step:
-        with suppress(OSError):  # the checkpoint is there all the same
-            write_file(SAVED.value, f"{new.step} {new.path}\n".encode())
-
-
-def note_resumable() -> None:
-    """In a submitted job, record that a restart would resume, even before the first checkpoint."""
-    if SAVED.value:
-        from mpidl.launch.supervisor.notes import JobNotes
-
-        notes = JobNotes.of_this_job()
-        notes.write("resumes", notes.read("resumes") or "")
-
-
-def read_saved(file: Path) -> Saved | None:
-    """Return the checkpoint recorded in a file, or None if there is none."""
-    try:
-        text = sharedfs.read_current(file).decode(errors="replace")
-    except OSError:
-        return None
-    match = re.fullmatch(r"(\d{1,18}) (\S.*)", text.strip())
-    return Saved(int(match[1]), Path(match[2])) if match else None
-
-
-MAX_JOBS = 5  # jobs in a row
-ATTEMPTS = "attempts.json"
-
-MAX_FAILED_RESTARTS = 3  # restarts that fail
-NAME = "restarts.json"
+NAME = "restarts.json"  # in the checkpoint directory
+MAX_FAILED_RESTARTS = 3  # from one checkpoint, after which it is skipped
 
 
 class Restarts(msgspec.Struct, frozen=True):
@@ -107,12 +53,8 @@ def note_restart(path: Path) -> None:
 
 def forget_restarts(folder: Path) -> None:
     """Reset the count of failed restarts after the run has made progress."""
-    _remove_count(folder / NAME)
-
-
-def _remove_count(path: Path) -> None:
     with ignoring_outages():
-        retry_io(lambda: path.unlink(missing_ok=True), is_brief=True)
+        retry_io(lambda: (folder / NAME).unlink(missing_ok=True), is_brief=True)
 
 
 def give_up_bad(folder: Path) -> None:
@@ -148,51 +90,3 @@ def bad_in_memory(folder: Path) -> int:
         f"WARNING: {noted.count} restarts from {noted.file} have failed: continuing from a file"
     )
     return int(step)
-
-
-class Attempts(msgspec.Struct, frozen=True):
-    """The number of consecutive jobs that crashed without making progress.
-
-    Attributes:
-        step: The highest step that a job has resumed from; -1 for a start from scratch.
-        count: Jobs that did not end cleanly, counting from the first that resumed at `step`.
-    """
-
-    step: int = -2
-    count: int = 0
-
-
-def read_attempts(folder: Path) -> Attempts:
-    """Return the attempt count of a checkpoint directory; zero if it is unreadable."""
-    try:
-        return decode_json((folder / ATTEMPTS).read_bytes(), Attempts)
-    except (OSError, *UNDECODABLE):
-        return Attempts()
-
-
-def note_attempt(folder: Path, step: int) -> None:
-    """Count a job that resumes from `step`, or starts from scratch (-1).
-
-    Raises:
-        CheckpointError: Too many consecutive jobs have made no progress.
-    """
-    note_resumable()
-    before = read_attempts(folder)
-    count = before.count + 1 if step <= before.step else 1
-    if count > MAX_JOBS:
-        reached = f"getting past step {step}" if step > 0 else "writing a first checkpoint"
-        raise CheckpointError(
-            f"the last {MAX_JOBS} jobs have all ended without {reached}",
-            file=folder.parent,
-            remedy=f"'mpidl why {shlex.quote(str(folder.parent))}' says why; "
-            "fix the cause, then delete "
-            f"{folder / ATTEMPTS}",
-        )
-    with ignoring_outages():
-        folder.mkdir(parents=True, exist_ok=True)
-        write_file(folder / ATTEMPTS, msgspec.json.encode(Attempts(max(step, before.step), count)))
-
-
-def forget_attempts(folder: Path) -> None:
-    """Reset the attempt count after a job has ended cleanly."""
-    _remove_count(folder / ATTEMPTS)

@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from mpidl.checkpoint.restarts import read_saved
+from mpidl.checkpoint.job_progress import read_saved
 from mpidl.cluster.records import Submission, load_records
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.schedulers.base import TRY_LATER, JobState, NoAnswerError, Scheduler

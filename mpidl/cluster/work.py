@@ -157,7 +157,7 @@ class SavedWork:
                 return []
             history = read_run_record(Path(folder, NAME)).checkpoints
             return [Path(saved.path) for saved in reversed(history)]
-        from mpidl.checkpoint.restarts import read_saved  # imports NumPy and h5py
+        from mpidl.checkpoint.job_progress import read_saved  # imports NumPy and h5py
         from mpidl.checkpoint.retention import list_checkpoints
 
         with suppress(OSError):

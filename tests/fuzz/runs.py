@@ -104,9 +104,9 @@ def _restarts(folder: Path) -> Target:
     return Target([b'{"file": "step-00000010.h5", "count": 2}'], read)
 
 
-@target("attempts to go on", "mpidl.checkpoint.restarts")
+@target("attempts to go on", "mpidl.checkpoint.attempts")
 def _attempts(folder: Path) -> Target:
-    from mpidl.checkpoint.restarts import ATTEMPTS, read_attempts
+    from mpidl.checkpoint.attempts import ATTEMPTS, read_attempts
 
     read = by_file(folder / ATTEMPTS, lambda path: read_attempts(path.parent))
     return Target([b'{"step": 10, "count": 2}'], read)
@@ -123,9 +123,9 @@ def _records(folder: Path) -> Target:
     return Target([msgspec.json.encode(made)], read)
 
 
-@target("latest checkpoint of a script", "mpidl.checkpoint.restarts")
+@target("latest checkpoint of a script", "mpidl.checkpoint.job_progress")
 def _saved(folder: Path) -> Target:
-    from mpidl.checkpoint.restarts import read_saved
+    from mpidl.checkpoint.job_progress import read_saved
 
     return Target(
         [b"42 /home/me/checkpoints/step-00000042.h5\n"], by_file(folder / "a", read_saved)

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from mpidl.checkpoint.job_progress import note_resumable
 from mpidl.checkpoint.loops import check_folder_identity, keep_unrestored
-from mpidl.checkpoint.restarts import note_resumable
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.errors import RunLockError

@@ -2,7 +2,7 @@
 
 They share a path prefix, which the ranks derive from MPIDL_SAVED. Their suffixes are:
 
-* `saved`: the newest checkpoint that mpidl has written (`mpidl.checkpoint.restarts`)
+* `saved`: the newest checkpoint that mpidl has written (`mpidl.checkpoint.job_progress`)
 * `progress`: a text that changes with other progress, such as a finished chunk
 * `resumes`: the script will resume, even if it has no checkpoint yet; from this folder, if known
 * `ending`: the exit status and the error with which a rank has ended the attempt

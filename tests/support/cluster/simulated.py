@@ -12,7 +12,7 @@ from collections import deque
 from pathlib import Path
 from types import SimpleNamespace
 
-from mpidl.checkpoint.restarts import note_resumable, note_saved
+from mpidl.checkpoint.job_progress import note_resumable, note_saved
 from mpidl.checkpoint.retention import checkpoint_path, list_checkpoints, step_in_name
 from mpidl.cluster import allocation
 from mpidl.cluster.schedulers.base import AllocationState

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.restarts import MAX_JOBS, forget_attempts, note_attempt
+from mpidl.checkpoint.attempts import MAX_JOBS, forget_attempts, note_attempt
 from mpidl.checkpoint.stores import node_memory
 from mpidl.checkpoint.stores.node_memory import NodeStore, file_name
 from mpidl.checkpoint.stores.partner import SnapshotKey

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpidl.checkpoint import restarts, retention
+from mpidl.checkpoint import attempts, retention
 from mpidl.checkpoint.file.format import DamagedCheckpoint, UntrustedCheckpoint
 from mpidl.checkpoint.retention import BEST, SCHEDULED_BEST, checkpoint_path
 from mpidl.errors import CheckpointError
@@ -97,11 +97,11 @@ def test_five_jobs_without_a_new_highest_step_are_the_limit(tmp_path):
     for _ in range(100):
         steps.append(rng.randrange(-1, 4))
         if len(steps) - steps.index(max(steps)) <= 5:
-            restarts.note_attempt(tmp_path, steps[-1])
+            attempts.note_attempt(tmp_path, steps[-1])
             continue
         with pytest.raises(CheckpointError):
-            restarts.note_attempt(tmp_path, steps[-1])
-        restarts.forget_attempts(tmp_path)
+            attempts.note_attempt(tmp_path, steps[-1])
+        attempts.forget_attempts(tmp_path)
         steps.clear()
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.checkpoint.restarts import Saved, note_saved, read_saved
+from mpidl.checkpoint.job_progress import Saved, note_saved, read_saved
 from mpidl.checkpoint.retention import checkpoint_path
 from mpidl.cli.main import main
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest

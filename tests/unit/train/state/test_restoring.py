@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.checkpoint.attempts import read_attempts
 from mpidl.checkpoint.file.reader import read_step
-from mpidl.checkpoint.restarts import read_attempts, read_restarts
+from mpidl.checkpoint.restarts import read_restarts
 from mpidl.comm import phases
 from mpidl.config.load import WRITER
 from mpidl.data import ShardWriter

@@ -11,8 +11,9 @@ from pathlib import Path
 import numpy as np
 
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.attempts import note_attempt, read_attempts
 from mpidl.checkpoint.file.reader import read_step
-from mpidl.checkpoint.restarts import note_attempt, note_restart, read_attempts, read_restarts
+from mpidl.checkpoint.restarts import note_restart, read_restarts
 from mpidl.checkpoint.retention import PROVISIONAL
 from mpidl.config.load import WRITER
 from mpidl.data import ShardWriter
