@@ -63,7 +63,8 @@ def chunk_size(predictor: Predictor, samples: int) -> int:
 class ArrayWork(ChunkWork):
     """Computes the outputs and metrics of a model on a `SampleSource`.
 
-    The constructor predicts one sample to determine the layout.
+    The constructor predicts one sample to determine the layout. It calls `choose_chunk`,
+    `plan_layout` and `predict_probe`, which a subclass may override.
 
     Args:
         data: Fingerprint of the data, from `identify_samples`.
@@ -89,10 +90,10 @@ class ArrayWork(ChunkWork):
         where: str = "",
     ) -> None:
         self.predictor, self._samples = predictor, samples
-        self._outputs, self._where = outputs, where
-        self._loss = None if loss is None else predictor.task.loss_of_evaluation(loss)
+        self.outputs, self.where = outputs, where
+        self.loss = None if loss is None else predictor.task.loss_of_evaluation(loss)
         self._batch, self._reading = batch_size(predictor), Lock()
-        self._chunk = chunk = self._choose_chunk()
+        self._chunk = chunk = self.choose_chunk()
         self.at_once = max(1, min(AT_ONCE, _samples_that_fit(predictor) // chunk))
         # A custom dataset seeds the generators that the model uses too.
         self.prefetches = not isinstance(samples, DatasetSamples)
@@ -101,27 +102,29 @@ class ArrayWork(ChunkWork):
         self.forecast_steps = max((output.steps for output in outputs), default=0)
         self.grids = samples.grids
         self._output_grids = OutputGrids(predictor.task, self.grids, self.forecast_steps)
-        self._plan_layout()
+        self.plan_layout()
 
     def set_watch(self, watch: RangeWatch | None) -> None:
         self.watch = watch
 
-    def _choose_chunk(self) -> int:
+    def choose_chunk(self) -> int:
+        """Return the number of samples per chunk."""
         return chunk_size(self.predictor, len(self._samples))
 
-    def _probe(self, rows: range) -> Computed:
-        return self._predict(rows, self._read(rows))
+    def predict_probe(self, rows: range) -> Computed:
+        """Return a result with the shapes and dtypes of these samples' outputs."""
+        return self.predict_arrays(rows, self.read_arrays(rows))
 
-    def _plan_layout(self, **more: bool) -> None:
+    def plan_layout(self, **more: bool) -> None:
         """Predict one sample, and describe the outputs; `more` must match for a job to resume."""
-        samples, outputs, spec = self._samples, self._outputs, self.predictor.spec
+        samples, outputs, spec = self._samples, self.outputs, self.predictor.spec
         if any(output.needs_masks for output in outputs):
             samples.masked = [field.name for field in spec.features if field.missing]
         probed = range(min(len(samples), PROBED))
-        rows, first = first_success(probed, self._probe)
+        rows, first = first_success(probed, self.predict_probe)
         self.good_row = rows.start
         columns = {name: (a.shape[1:], a.dtype.str) for name, a in first.columns.items()}
-        options = {"outputs": self._names, "metrics": self._loss is not None}
+        options = {"outputs": self._names, "metrics": self.loss is not None}
         if spec.tiles:  # a resumed job must not mix the results of two tilings
             options["tiles"] = [*spec.tiles.size, *(spec.tiles.margins or ())]
         about, notes = self.describe(len(samples), self._data, **options, **more)
@@ -132,7 +135,7 @@ class ArrayWork(ChunkWork):
         notes = replace(
             notes, units={n: text for n, text in units.items() if text and n in columns}
         )
-        sums = 0 if self._loss is None else self.predictor.task.sums
+        sums = 0 if self.loss is None else self.predictor.task.sums
         self.layout = PredictionLayout(len(samples), self._chunk, columns, sums, about, notes)
 
     def follow(self, begun: BegunJob) -> None:
@@ -143,21 +146,22 @@ class ArrayWork(ChunkWork):
 
     def add_variables(self) -> None:
         if has_variables(self.predictor.task):
-            self._outputs = [*self._outputs, Variables("variables", "", self.predictor)]
-            self._plan_layout(variables=True)
+            self.outputs = [*self.outputs, Variables("variables", "", self.predictor)]
+            self.plan_layout(variables=True)
 
-    def _read(self, rows: range) -> Arrays:
+    def read_arrays(self, rows: range) -> Arrays:
+        """Read whole samples. Unlike `read`, raise the error of a bad sample."""
         with self._reading:
             return self._samples.read(rows.start, rows.stop)
 
     def read(self, rows: range) -> tuple[range, Arrays] | None:
         with suppress(MpidlError):  # `compute` finds the sample, or raises the error again
-            return rows, self._read(rows)
+            return rows, self.read_arrays(rows)
         return None
 
     def _select(self, inputs: tuple[range, Arrays] | None, rows: range) -> Arrays:
         if inputs is None:
-            return self._read(rows)
+            return self.read_arrays(rows)
         part = slice(rows.start - inputs[0].start, rows.stop - inputs[0].start)
         return {name: array[part] for name, array in inputs[1].items()}
 
@@ -171,7 +175,7 @@ class ArrayWork(ChunkWork):
 
     def compute(self, rows: range, inputs: Any) -> Iterator[Computed | Failed]:
         def predict(part: range) -> Computed:
-            return self._predict(part, self._select(inputs, part))
+            return self.predict_arrays(part, self._select(inputs, part))
 
         if len(rows) > self._chunk:
             with suppress(MpidlError):  # bisect chunk by chunk, whichever were claimed together
@@ -180,15 +184,16 @@ class ArrayWork(ChunkWork):
         for low in range(0, len(rows), self._chunk):
             for part, outcome in attempt(rows[low : low + self._chunk], predict):
                 if isinstance(outcome, MpidlError):
-                    yield Failed.of_sample(part.start, outcome, self._where)
+                    yield Failed.of_sample(part.start, outcome, self.where)
                 else:
                     yield outcome
 
-    def _predict(self, rows: range, arrays: Arrays, *, scores: bool = True) -> Computed:
+    def predict_arrays(self, rows: range, arrays: Arrays, *, scores: bool = True) -> Computed:
+        """Return the outputs of whole samples, and with `scores` any requested metric sums."""
         passed = Passed(self.predictor, arrays, self._batch, rows.start)
-        columns = self._output_grids.restore(compute(self._outputs, passed))
+        columns = self._output_grids.restore(compute(self.outputs, passed))
         ids = self._samples.ids(rows.start, arrays) if columns else {}
-        sums = self._score(passed, self._loss, rows) if scores and self._loss is not None else None
+        sums = self._score(passed, self.loss, rows) if scores and self.loss is not None else None
         if self.watch is not None:
             self.watch.add(arrays)
         return Computed(rows, ids | columns, sums)

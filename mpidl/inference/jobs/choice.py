@@ -50,7 +50,7 @@ from mpidl.inference.inputs.samples import (
     open_keys,
 )
 from mpidl.inference.jobs.arrays import ArrayWork
-from mpidl.inference.jobs.volumes import VolumeWork
+from mpidl.inference.jobs.volumes import choose_volume_work
 from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.outputs import choose_outputs
@@ -183,7 +183,7 @@ class WorkChooser:
             details = digest, self._outputs, self._loss, choice.name
             work: ArrayWork
             if _can_resize_tiles(predictor) and isinstance(samples, RawSamples | StoredSamples):
-                work = VolumeWork(predictor, samples, *details)
+                work = choose_volume_work(predictor, samples, *details)
             elif predictor.spec.tiles and getattr(samples, "varies", False):
                 what = "a quantized or split model cannot take samples of different sizes"
                 remedy = "name the run's own checkpoint, and omit --parallel"

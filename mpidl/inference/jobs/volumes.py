@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -35,14 +36,32 @@ from mpidl.task.base import fit_sample
 from mpidl.task.classification import Segmentation
 
 
+def choose_volume_work(
+    predictor: Predictor,
+    samples: RawSamples | StoredSamples,
+    data: str,
+    outputs: Sequence[Output],
+    loss: Loss | None = None,
+    where: str = "",
+) -> VolumeWork:
+    """Return the work for a model with tiles, which streams them if it can. See `ArrayWork`."""
+    task = predictor.task
+    has_metrics = loss is not None
+    has_forecasts = any(output.steps for output in outputs)
+    # A target whose last axis is space has statistics by position, which a tile would misplace.
+    scales_by_position = getattr(task.for_model(), "channels", 0) != getattr(task, "channels", 0)
+    # Only a whole output can return to the order of its file.
+    restores_order = any(grid.restoration for grid in samples.grids.values())
+    if has_metrics or has_forecasts or scales_by_position or restores_order:
+        return WholeVolumeWork(predictor, samples, data, outputs, loss, where)
+    return StreamedVolumeWork(predictor, samples, data, outputs, loss, where)
+
+
 class VolumeWork(ArrayWork):
     """Computes one sample after another, each in its own size.
 
-    Predictions are read, computed and written one tile at a time. Metrics and forecasts of several
-    steps need whole samples, so for them the tiles bound only the model's activations.
-
-    In the first case, the helpers of a `TileTeam` get the box of a tile, read it, and return its
-    finished outputs. In the second, they get the model's inputs, and only run the model.
+    The rank that has claimed a sample runs `compute`. It leads a `TileTeam`, whose helpers run
+    `assist`. A subclass decides how much of the sample is in memory, and what the helpers do.
     """
 
     has_tiles = True
@@ -56,33 +75,25 @@ class VolumeWork(ArrayWork):
         loss: Loss | None = None,
         where: str = "",
     ) -> None:
-        task = self._task = predictor.task
+        self._task = predictor.task
         self._volumes = samples
-        self._margins: dict[tuple[Shape, Shape], Shape] = {}  # those that were measured
-        part = task.for_model()
-        self._rank = len(part.input_shape) - 1
-        self._axes = {field.name: field.order[: self._rank] for field in task.spec.gridded_features}
-        # A target whose last axis is space has statistics by position, which a tile would misplace.
-        has_channels = getattr(part, "channels", 0) == getattr(task, "channels", 0)
-        self._streams = has_channels and loss is None and not any(each.steps for each in outputs)
-        if any(grid.restoration for grid in samples.grids.values()):
-            self._streams = False  # only a whole output can return to the order of its file
+        self._gridded: list[str] = []  # the outputs that have the sample's spatial axes
         super().__init__(predictor, samples, data, outputs, loss, where)
         self.at_once = 1
         self.prefetches = False
 
-    def _choose_chunk(self) -> int:
+    def choose_chunk(self) -> int:
         return 1
 
-    def _probe(self, rows: range) -> Computed:
+    def predict_probe(self, rows: range) -> Computed:
         return self._compute_sample(rows, is_probe=True)
 
     def probe(self, inputs: Any) -> None:
         assert self.good_row is not None
-        self._probe(range(self.good_row, self.good_row + 1))
+        self.predict_probe(range(self.good_row, self.good_row + 1))
 
-    def _plan_layout(self, **more: bool) -> None:
-        super()._plan_layout(**more)
+    def plan_layout(self, **more: bool) -> None:
+        super().plan_layout(**more)
         if not self._volumes.varies:
             return
         layout = self.layout
@@ -98,7 +109,7 @@ class VolumeWork(ArrayWork):
         )
 
     def read(self, rows: range) -> None:
-        return None  # `compute` reads each tile when it needs it
+        return None  # `compute` reads a sample or a tile when it needs it
 
     def digest(self, rows: range, inputs: Any) -> bytes:
         ((_, digest),) = attempt(rows, self._digest_sample)
@@ -106,22 +117,16 @@ class VolumeWork(ArrayWork):
             return b"unreadable"
         return digest
 
+    @abstractmethod
     def _digest_sample(self, rows: range) -> bytes:
-        if not self._streams:
-            return super().digest(rows, None)
-        digest = hashlib.sha256()
-        for box, _ in self._cut_tiles(self._fit(rows.start), overlaps=False):
-            phases.note_progress()
-            for _, array in sorted(self._volumes.read_box(rows.start, box).items()):
-                digest.update(array.tobytes())
-        return digest.digest()
+        """Return the digest of a sample's inputs."""
 
     def compute(self, rows: range, inputs: Any) -> Iterator[Computed | Failed]:
         ((_, outcome),) = attempt(rows, self._compute_sample)
         if self.team is not None:
             self.team.dismiss()
         if isinstance(outcome, MpidlError):
-            yield Failed.of_sample(rows.start, outcome, self._where)
+            yield Failed.of_sample(rows.start, outcome, self.where)
             return
         columns = dict(outcome.columns)
         for name in self.layout.ragged:
@@ -138,40 +143,64 @@ class VolumeWork(ArrayWork):
 
             def reply(request: Message) -> Message:
                 fit()
-                if self._streams:
-                    return self._predict_tile(rows, request)
-                return self._forward_tile(request)
+                return self._answer(rows, request)
 
             # The leader meets a bad sample's error too, and reports it.
             list(attempt(rows, lambda _: team.serve(reply)))
 
     def _fit(self, sample: int) -> Task:
-        return fit_sample(self._task, self._volumes.measure(sample), self._where)
+        """Return the task with the size of this sample."""
+        return fit_sample(self._task, self._volumes.measure(sample), self.where)
 
     def _follow(self, task: Task) -> None:
         self.predictor.follow({field.name: field.shape for field in task.spec.features})
-        if self._loss is not None:  # the new task must know how the loss is weighted
-            self.predictor.task.loss_of_evaluation(self._loss)
+        if self.loss is not None:  # the new task must know how the loss is weighted
+            self.predictor.task.loss_of_evaluation(self.loss)
 
     @contextmanager
     def _following(self, rows: range) -> Iterator[Task]:
         """Fit the predictor to a sample or to its tiles, and yield the task of the whole sample."""
         task = self._fit(rows.start)
         try:
-            self._follow(task.for_model() if self._streams else task)
+            self._follow(self._task_of_pass(task))
             yield task
         finally:
             self._follow(self._task)  # which the caller's predictor had
 
+    @abstractmethod
+    def _task_of_pass(self, task: Task) -> Task:
+        """Return the task that the predictor needs for a sample whose own task is `task`."""
+
+    @abstractmethod
     def _compute_sample(self, rows: range, *, is_probe: bool = False) -> Computed:
         """Return a sample's results. A probe computes one tile, to find shapes and dtypes."""
-        with self._following(rows) as task:
-            if self._streams:
-                return self._predict_tiles(rows, task, is_probe=is_probe)
-            with self._mapping_tiles(_repeat_first if is_probe else self._divide_tiles):
-                computed = self._predict(rows, self._read(rows), scores=not is_probe)
-            self._gridded = [name for name, array in computed.columns.items() if array.ndim > 1]
-            return computed
+
+    @abstractmethod
+    def _answer(self, rows: range, request: Message) -> Message:
+        """Compute the tile of a sample that the team's leader requests."""
+
+
+class WholeVolumeWork(VolumeWork):
+    """Holds a whole sample in memory, so that the tiles bound only the model's activations.
+
+    A helper gets the model's inputs for a tile, and only runs the model.
+    """
+
+    def _task_of_pass(self, task: Task) -> Task:
+        return task
+
+    def _digest_sample(self, rows: range) -> bytes:
+        return ArrayWork.digest(self, rows, None)
+
+    def _compute_sample(self, rows: range, *, is_probe: bool = False) -> Computed:
+        map_tiles = _repeat_first if is_probe else self._divide_tiles
+        with self._following(rows), self._mapping_tiles(map_tiles):
+            computed = self.predict_arrays(rows, self.read_arrays(rows), scores=not is_probe)
+        self._gridded = [name for name, array in computed.columns.items() if array.ndim > 1]
+        return computed
+
+    def _answer(self, rows: range, request: Message) -> Message:
+        return self._forward_tile(request)
 
     @contextmanager
     def _mapping_tiles(self, map_tiles: TileMap) -> Iterator[None]:
@@ -199,6 +228,43 @@ class VolumeWork(ArrayWork):
             outputs = tiled.forward_tile(ops.to_device(request["inputs"]))
         return {"outputs": ops.to_host(outputs)}
 
+
+class StreamedVolumeWork(VolumeWork):
+    """Reads, computes and writes one tile at a time, so that a sample may exceed memory.
+
+    A helper gets the box of a tile, reads it, and returns its finished outputs.
+    """
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        samples: RawSamples | StoredSamples,
+        data: str,
+        outputs: Sequence[Output],
+        loss: Loss | None = None,
+        where: str = "",
+    ) -> None:
+        task = predictor.task
+        self._margins: dict[tuple[Shape, Shape], Shape] = {}  # those that were measured
+        self._rank = len(task.for_model().input_shape) - 1  # the number of spatial axes
+        self._axes = {field.name: field.order[: self._rank] for field in task.spec.gridded_features}
+        super().__init__(predictor, samples, data, outputs, loss, where)
+
+    def _task_of_pass(self, task: Task) -> Task:
+        return task.for_model()  # which has the size of a tile
+
+    def _digest_sample(self, rows: range) -> bytes:
+        digest = hashlib.sha256()
+        for box, _ in self._cut_tiles(self._fit(rows.start), overlaps=False):
+            phases.note_progress()
+            for _, array in sorted(self._volumes.read_box(rows.start, box).items()):
+                digest.update(array.tobytes())
+        return digest.digest()
+
+    def _compute_sample(self, rows: range, *, is_probe: bool = False) -> Computed:
+        with self._following(rows) as task:
+            return self._predict_tiles(rows, task, is_probe=is_probe)
+
     def _cut_tiles(self, task: Task, *, overlaps: bool) -> Iterator[tuple[SampleBox, list[range]]]:
         """Yield each tile of a sample, and the positions whose outputs it gives."""
         assert task.spec.tiles
@@ -222,7 +288,7 @@ class VolumeWork(ArrayWork):
             {"corner": np.array(box.corner), "size": np.array(box.size)} for box, _ in tiles
         )
         map_tiles = map if is_probe or self.team is None else self.team.map
-        results = map_tiles(partial(self._predict_tile, rows), requests)
+        results = map_tiles(partial(self._answer, rows), requests)
         for (box, kept), parts in zip(tiles, results, strict=True):
             phases.note_progress()
             axes = {name: _find_spatial_axes(task, name, self._rank) for name in parts}
@@ -242,10 +308,10 @@ class VolumeWork(ArrayWork):
                 columns[name][in_sample.slices(name, part.ndim)] = part
         return Computed(rows, columns)
 
-    def _predict_tile(self, rows: range, request: Message) -> Message:
+    def _answer(self, rows: range, request: Message) -> Message:
         corner, size = (tuple(request[key].tolist()) for key in ("corner", "size"))
         arrays = self._volumes.read_box(rows.start, SampleBox(self._axes, corner, size))
-        return compute(self._outputs, Passed(self.predictor, arrays, 1, rows.start))
+        return compute(self.outputs, Passed(self.predictor, arrays, 1, rows.start))
 
     def _allocate(
         self, shape: Shape, dtype: np.dtype[Any], is_probe: bool

@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch")
 import mpidl.torch  # noqa: E402
 from mpidl.cli.main import main  # noqa: E402
 from mpidl.errors import BackendError  # noqa: E402
-from mpidl.inference.jobs.volumes import VolumeWork  # noqa: E402
+from mpidl.inference.jobs.volumes import StreamedVolumeWork  # noqa: E402
 from mpidl.nn.layers.tiled import Tiled  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.ci]
@@ -115,7 +115,7 @@ def test_a_bad_tile_costs_only_its_volume(predict, context, capsys):
 
 @pytest.mark.parametrize("failing", [0, 1])
 def test_an_error_of_one_rank_ends_the_job(predict, context, monkeypatch, capsys, failing):
-    compute = VolumeWork._predict_tile
+    compute = StreamedVolumeWork._answer
 
     def fail_late(work, rows, request):
         if context.rank == failing and request["corner"][0]:
@@ -123,7 +123,7 @@ def test_an_error_of_one_rank_ends_the_job(predict, context, monkeypatch, capsys
         return compute(work, rows, request)
 
     with monkeypatch.context() as patch:
-        patch.setattr(VolumeWork, "_predict_tile", fail_late)
+        patch.setattr(StreamedVolumeWork, "_answer", fail_late)
         predict("Plain 1.npz", status=1)
     assert not context.is_root or "the GPU is lost" in capsys.readouterr().err
     actual = predict("Plain 1.npz")  # no message is left over

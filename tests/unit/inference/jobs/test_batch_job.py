@@ -215,7 +215,7 @@ def test_a_begun_job_keeps_its_chunks_with_another_default_batch(command, monkey
     mpidl.fit(x, x[:, 0], model="mlp", epochs=1, output="run", verbose=False)
     line = "predict run in.npz --metrics --out"
     expected = command(f"{line} whole.npz")
-    predict = ArrayWork._predict
+    predict = ArrayWork.predict_arrays
 
     def fail_late(self, rows, arrays):
         if 90 in rows:
@@ -224,7 +224,7 @@ def test_a_begun_job_keeps_its_chunks_with_another_default_batch(command, monkey
 
     with monkeypatch.context() as patch:
         patch.setattr("mpidl.inference.jobs.arrays.pass_size", lambda *_: 2)
-        patch.setattr(ArrayWork, "_predict", fail_late)
+        patch.setattr(ArrayWork, "predict_arrays", fail_late)
         command(f"{line} out.npz", fails=True)
     assert list(Path().glob("out.npz.*"))
     resumed = command(f"{line} out.npz")
