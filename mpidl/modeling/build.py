@@ -42,6 +42,7 @@ from mpidl.modeling.module_search import (
     settle_interface,
 )
 from mpidl.modeling.python_state import align_construction, load_loss_state, load_python_state
+from mpidl.modeling.samples import draw_first_step
 from mpidl.models import Split
 from mpidl.nn import LOSSES, Dense, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, TORCH
@@ -447,7 +448,7 @@ def try_loss(
         return
     arrays = samples or {name: _make_up_samples(field) for name, field in fields.items()}
     numbers = np.arange(len(next(iter(arrays.values()))))
-    targets = task.targets(task.draw(arrays, numbers, (0, 0), 0))  # a window of a trajectory
+    targets = task.targets(draw_first_step(task, arrays, numbers))
     outputs = np.random.default_rng(0).random((len(targets), *output_shape)).astype(task.dtype)
     if example is not None and np.isfinite(example).all():
         share = outputs[:, :1]  # mixtures of valid rows differ, and are valid too

@@ -23,7 +23,7 @@ from mpidl.models.weights.module import find_converted
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.layers.skip_path import network_inputs
-from mpidl.nn.module_interface import HostBatch, TrialSamples
+from mpidl.nn.module_interface import SINGLE_INPUT, HostBatch, TrialSamples
 from mpidl.nn.verify.compare import count_samples
 from mpidl.task import FieldSpec, Task
 
@@ -53,7 +53,7 @@ def offer_samples(reader: Reader | Mixture, task: Task, config: Config) -> Trial
             return []
         if not all(isinstance(array, np.ndarray) for array in arrays.values()):
             return []
-        return task.features(task.draw(arrays, rows, (0, 0), 0))
+        return task.features(draw_first_step(task, arrays, rows))
 
     readers = readers_of(reader)
     is_custom = bool(config.data.custom_splits or config.data.source)
@@ -65,6 +65,12 @@ def offer_samples(reader: Reader | Mixture, task: Task, config: Config) -> Trial
     )
 
 
+def draw_first_step(task: Task, arrays: Arrays, rows: np.ndarray) -> Arrays:
+    """Return the part of each sample that a first step trains on, such as a trajectory's window."""
+    epoch = step = seed = 0
+    return task.draw(arrays, rows, (epoch, step), seed)
+
+
 def _convert(
     features: list[np.ndarray], fields: Sequence[FieldSpec], task: Task, dtypes: Mapping[str, str]
 ) -> HostBatch | None:
@@ -72,23 +78,31 @@ def _convert(
     if not features:
         return None
     spec = task.spec
+    takes_separate_fields = spec.apart  # otherwise they are joined along the channels
     parts = []
     for field, values in zip(fields, features, strict=True):
-        if spec.apart or len(fields) > 1:
-            values = values.reshape(len(values), *channel_shape(values.shape[1:], spec.layout))
+        if takes_separate_fields or len(fields) > 1:
+            shape = (len(values), *channel_shape(values.shape[1:], spec.layout))
         else:
-            values = values.reshape(task.batch_shape(features))
-        if dtypes[field.name if spec.apart else ""] in ("int64", "bool"):
-            part = values.astype(np.int64)
-            if (part != values).any():
-                return None
-        else:
-            part = np.empty(values.shape, np.float64)
-            Scale(field.mean, field.std, NumpyOps()).apply(values, part)
+            shape = task.batch_shape(features)
+        dtype = dtypes[field.name if takes_separate_fields else SINGLE_INPUT]
+        part = _convert_field(values.reshape(shape), field, dtype)
+        if part is None:
+            return None
         parts.append(part)
-    if spec.apart:
+    if takes_separate_fields:
         return FieldBatch(dict(zip(spec.fields, parts, strict=True)))
     return np.concatenate(parts, axis=-1)[..., : task.input_shape[-1]]
+
+
+def _convert_field(values: np.ndarray, field: FieldSpec, dtype: str) -> np.ndarray | None:
+    """Return normalized floats, or unscaled integers if `dtype` needs them; None for fractions."""
+    if dtype in ("int64", "bool"):
+        integers = values.astype(np.int64)
+        return None if (integers != values).any() else integers
+    normalized = np.empty(values.shape, np.float64)
+    Scale(field.mean, field.std, NumpyOps()).apply(values, normalized)
+    return normalized
 
 
 def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> Any:

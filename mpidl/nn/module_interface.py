@@ -23,6 +23,7 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape
 
 OR_STEP = "or give the module a training_step, which may take and return anything"
+SINGLE_INPUT = ""  # replaces the name of a field if a module takes all its inputs as one array
 LEAST_PROBABILITY = 1e-37  # its logarithm is finite in float32
 Link: TypeAlias = Literal["logit", "probability"]
 LINKS: tuple[Link, ...] = ("logit", "probability")
@@ -193,8 +194,8 @@ class TrialSamples:
 
     Attributes:
         shape: The model's input shape for these samples.
-        read: Returns them as model inputs, given the dtype of each field, or of "" for a single
-            input. The result is None if they are not available.
+        read: Returns them as model inputs, given the dtype of each field, or of `SINGLE_INPUT`.
+            The result is None if they are not available.
         runs_user_code: Whether reading may change the state of a custom dataset.
     """
 
