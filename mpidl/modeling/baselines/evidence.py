@@ -109,7 +109,9 @@ class PairedTest:
             self._terms = len(list_quantities(task.locate_variables(), task.spec.plan))
         self._is_relative = metric == "relative_l2" and self._terms == 1
         self._ahead = count_steps_ahead(task)
-        self._times = samples if timeline.steps is None else int(timeline.steps.max()) + 1
+        self._times = (
+            samples if timeline.time_indices is None else int(timeline.time_indices.max()) + 1
+        )
         self._split_groups = 0 if timeline.groups is None else int(timeline.groups.max()) + 1
         units = self._split_groups or self._times
         self._groups = min(units, MAX_GROUPS, max(MIN_GROUPS, MAX_VALUES // self._terms))
@@ -125,10 +127,10 @@ class PairedTest:
             groups = self.timeline.groups[samples].astype(np.int64) % self._groups
         elif not self._ahead:
             groups = samples % self._groups
-        elif self.timeline.steps is None:
+        elif self.timeline.time_indices is None:
             groups = samples * self._groups // self._times
         else:
-            groups = self.timeline.steps[samples] * self._groups // self._times
+            groups = self.timeline.time_indices[samples] * self._groups // self._times
         if self._has_classes:
             terms = self._count_classes(scored)
         elif self._is_relative:

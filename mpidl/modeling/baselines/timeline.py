@@ -1,4 +1,16 @@
-"""The times and groups of held-out samples, and the baselines that need the times."""
+"""The times and groups of held-out samples, and the baselines that need the times.
+
+A sample is a window of consecutive source rows. `SampleOrigins` records where each one comes from.
+For example, with hourly rows, windows of three rows and a label two rows ahead:
+
+    sample   window       first row   label's row   label's time   time index   past class
+    0        rows 10-12   10          14            14:00          0            unknown
+    1        rows 11-13   11          15            15:00          1            unknown
+    2        rows 12-14   12          16            16:00          2            sample 0's label
+
+Samples with equal times, such as those of several stations, share a time index. The past class is
+the class in a window's last row, which the persistence baseline predicts.
+"""
 
 from __future__ import annotations
 
@@ -39,13 +51,13 @@ class SampleTimeline(msgspec.Struct, frozen=True):
     """What the held-out samples do not show by themselves. Arrays are (samples,).
 
     Attributes:
-        steps: The index of each sample's time among the distinct times.
+        time_indices: The index of each sample's time among the distinct times.
         seconds: The time of each label since 1970, if the samples have dates.
-        past_classes: The class at the last step of each window, or -1 if it is not known.
+        past_classes: The class at the last row of each window, or -1 if it is not known.
         groups: The group of each sample, numbered from 0, if the split has kept groups together.
     """
 
-    steps: np.ndarray | None = None
+    time_indices: np.ndarray | None = None
     seconds: np.ndarray | None = None
     calendar: str = ""
     past_classes: np.ndarray | None = None
@@ -64,11 +76,13 @@ def count_steps_ahead(task: Task) -> int:
 
 
 def read_label_times(origins: SampleOrigins, samples: Integers) -> Floats | None:
-    """Return the time of each sample's label, or of its last frame."""
+    """Return the time of each sample's label, or of its last row if it has no label."""
     if origins.times is None:
         return None
-    frames = origins.times.length // origins.numbers.length
-    return np.asarray(origins.times.take(samples * frames + frames - 1), np.float64)
+    # A sample with a label has one time. A window without a label has a time for each of its rows.
+    times_per_sample = origins.times.length // origins.numbers.length
+    last = (samples + 1) * times_per_sample - 1
+    return np.asarray(origins.times.take(last), np.float64)
 
 
 def read_timeline(task: Task, reader: Reader, *, use_groups: bool) -> SampleTimeline:
@@ -92,24 +106,29 @@ def _read_times(task: Task, reader: Reader) -> SampleTimeline:
     if origins is None:
         return NO_TIMELINE
     samples = np.arange(len(reader))
-    starts = origins.numbers.take(samples)
+    first_rows = origins.numbers.take(samples)
     times = read_label_times(origins, samples)
     if times is not None and not np.isfinite(times).all():
         times = None
-    steps = np.unique(starts if times is None else times, return_inverse=True)[1]
+    time_indices = np.unique(first_rows if times is None else times, return_inverse=True)[1]
     past_classes = None
     if isinstance(task, Classification):
-        # The window that starts `ahead` steps earlier has this window's last step as its label.
-        with closing(reader.reopen([field.name for field in task.spec.target.fields])) as labels:
-            classes = task._metric_targets(labels.read([(0, len(labels))])).reshape(-1)
-        order = np.argsort(starts)
-        earlier = order[np.searchsorted(starts, starts - ahead, sorter=order)]
-        is_known = starts[earlier] == starts - ahead
-        if is_known.any():
-            past_classes = np.where(is_known, classes[earlier], -1)
-    return SampleTimeline(
-        steps, times if origins.calendar else None, origins.calendar, past_classes
-    )
+        past_classes = _find_past_classes(task, reader, first_rows, ahead)
+    seconds = times if origins.calendar else None
+    return SampleTimeline(time_indices, seconds, origins.calendar, past_classes)
+
+
+def _find_past_classes(
+    task: Classification, reader: Reader, first_rows: Integers, ahead: int
+) -> Integers | None:
+    """Return the class in each window's last row, or -1 if it is unknown; None if all are."""
+    with closing(reader.reopen([field.name for field in task.spec.target.fields])) as labels:
+        classes = task._metric_targets(labels.read([(0, len(labels))])).reshape(-1)
+    # The window that starts `ahead` rows earlier has this window's last row as its label.
+    order = np.argsort(first_rows)
+    earlier = order[np.searchsorted(first_rows, first_rows - ahead, sorter=order)]
+    is_known = first_rows[earlier] == first_rows - ahead
+    return np.where(is_known, classes[earlier], -1) if is_known.any() else None
 
 
 def find_phases(season: str, seconds: Floats, calendar: str) -> Integers:
