@@ -2,6 +2,6 @@
 
 Concepts and the modules that own them:
 
-* Comparing nodes at start-up: software, variables, inputs, output folder: `nodes/handshake.py`; its
-  part without MPI is `nodes/software.py`.
+* Comparing nodes at start-up: their inputs and output folder in `nodes/handshake.py`; their
+  software and variables, as `nodes/software.py` describes them, in `context.py`.
 """

@@ -13,7 +13,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -29,7 +29,7 @@ from mpidl.comm import binding, launcher, losses, mpi, objects, watchdog
 from mpidl.comm.activity import Activity, numbers_in_world, watched
 from mpidl.comm.binding import Cores
 from mpidl.comm.mpi import ABORT_LIMIT, ends_process, set_limit
-from mpidl.comm.nodes import handshake
+from mpidl.comm.nodes import software
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS, is_protected
 from mpidl.comm.rendezvous import barrier_at_start
@@ -450,6 +450,41 @@ def _find_context(comm: MPITypes.Comm, timeout: float | None) -> Context:
     return _joined[world]
 
 
+def spans_nodes(context: Context) -> bool:
+    """Return whether the ranks are on several nodes, and can communicate."""
+    return context.nodes > 1 and context.size > 1 and context.is_connected
+
+
+def require_same(
+    context: Context, values: Mapping[str, Any], error: Callable[[str, Any, Any], MpidlError]
+) -> None:
+    """Raise on all ranks if a value differs from rank 0's value of the same name. Collective.
+
+    Args:
+        values: Plain values by name. A name that either rank lacks is not compared.
+        error: Builds the error from the name, rank 0's value and this rank's value.
+    """
+    expected = context.bcast_object(dict(values), dict[str, Any])
+    with context.fail_together("comparing the ranks"):
+        for name, value in values.items():
+            if expected.get(name, value) != value:
+                raise error(name, expected[name], value)
+
+
+def _agree_on_software(context: Context) -> None:
+    """Adopt rank 0's job-wide variables, and compare versions and loaded user code. Collective."""
+    if context.size == 1:
+        return
+    variables = context.bcast_object(software.read_job_variables(), dict[str, bytes])
+    software.adopt_job_variables(variables)
+    if spans_nodes(context):
+        is_first = context.local_rank == 0
+        local = software.describe_software(software.find_loaded_code()) if is_first else {}
+        if local.get(software.PYTORCH) == software.MISSING:  # built-in models do not need it
+            del local[software.PYTORCH]
+        require_same(context, local, software.explain_difference)
+
+
 def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
     global _latest
     if is_protected(comm):  # it comes from a context that is already open
@@ -465,7 +500,7 @@ def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
         from mpidl.storage.settings import open_site_channel
 
         context = open_site_channel(context)
-    handshake.agree_on_software(context)
+    _agree_on_software(context)
     context = _with_common_thread_level(context)
     if context.is_root and (problem := context.cores.problem()):
         logger.notice(str(problem))

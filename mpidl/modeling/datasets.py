@@ -9,8 +9,7 @@ from typing import Any, cast
 
 import msgspec
 
-from mpidl.comm.context import Context
-from mpidl.comm.nodes.handshake import require_same
+from mpidl.comm.context import Context, require_same
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.config.load import guard_code

@@ -1,8 +1,9 @@
 """The start-up handshake: every node confirms that it sees the same job as rank 0.
 
-`init` compares the software. Commands, runs and loops compare their inputs and their output folder
-before any work. In each comparison, rank 0 broadcasts one description, and one rank of each node
-checks it, so the cost for a node does not depend on the number of nodes.
+`init` has compared the software (`mpidl.comm.context`). Commands, runs and loops compare their
+inputs and their output folder before any work. In each comparison, rank 0 broadcasts one
+description, and one rank of each node checks it, so the cost for a node does not depend on the
+number of nodes.
 """
 
 from __future__ import annotations
@@ -10,56 +11,22 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import compress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mpidl.comm import mpi, phases
-from mpidl.comm.nodes import software
+from mpidl.comm.context import Context, require_same, spans_nodes
 from mpidl.errors import ConfigError, DataError, MpidlError, as_unicode
 from mpidl.files import sharedfs
-
-if TYPE_CHECKING:
-    from mpidl.comm.context import Context
 
 _NODE_LOCAL = (
     "the path is probably on a node-local disk, such as /tmp or $TMPDIR: use a file system that "
     "all nodes share"
 )
-
-
-def require_same(
-    context: Context, values: Mapping[str, Any], error: Callable[[str, Any, Any], MpidlError]
-) -> None:
-    """Raise on all ranks if a value differs from rank 0's value of the same name. Collective.
-
-    Args:
-        values: Plain values by name. A name that either rank lacks is not compared.
-        error: Builds the error from the name, rank 0's value and this rank's value.
-    """
-    expected = context.bcast_object(dict(values), dict[str, Any])
-    with context.fail_together("comparing the ranks"):
-        for name, value in values.items():
-            if expected.get(name, value) != value:
-                raise error(name, expected[name], value)
-
-
-def agree_on_software(context: Context) -> None:
-    """Adopt rank 0's job-wide variables, and compare versions and loaded user code. Collective."""
-    if context.size == 1:
-        return
-    variables = context.bcast_object(software.read_job_variables(), dict[str, bytes])
-    software.adopt_job_variables(variables)
-    if _spans_nodes(context):
-        is_first = context.local_rank == 0
-        local = software.describe_software(software.find_loaded_code()) if is_first else {}
-        if local.get(software.PYTORCH) == software.MISSING:  # built-in models do not need it
-            del local[software.PYTORCH]
-        require_same(context, local, software.explain_difference)
 
 
 def confirm_inputs(context: Context, paths: Iterable[Path | str], setting: str = "") -> None:
@@ -71,7 +38,7 @@ def confirm_inputs(context: Context, paths: Iterable[Path | str], setting: str =
     Raises:
         DataError: A path is missing or different on a node; on all ranks.
     """
-    if not _spans_nodes(context):
+    if not spans_nodes(context):
         return
     names = (str(path) for path in paths if context.local_rank == 0)
     files = [name.rpartition(":")[0] if ".py:" in name else name for name in names]
@@ -129,7 +96,7 @@ def confirm_shared(context: Context, path: Path, *, setting: str = "", option: s
     Raises:
         ConfigError: A node does not see a file that rank 0 has created there; on all ranks.
     """
-    if not _spans_nodes(context):
+    if not spans_nodes(context):
         return
     candidates = path.absolute(), *path.absolute().parents
     depth, name = 0, ""
@@ -155,7 +122,3 @@ def confirm_shared(context: Context, path: Path, *, setting: str = "", option: s
     finally:
         if name and context.is_root:
             marker.unlink(missing_ok=True)
-
-
-def _spans_nodes(context: Context) -> bool:
-    return context.nodes > 1 and context.size > 1 and context.is_connected
