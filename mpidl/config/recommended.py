@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from mpidl.config.features import RunFeatures
+from mpidl.config.load import Config
 from mpidl.config.sync import needs_no_recipe
-
-if TYPE_CHECKING:
-    from mpidl.config.load import Config
 
 SAVE_MINUTES = 10.0
 

@@ -34,7 +34,6 @@ FREE = {"LICENSE"}
 BACK_REFERENCES = [
     ("cli.key_actions", "cli.keys"),  # the types of the actions' arguments
     ("comm.context", "storage.settings"),  # only if the site has security settings
-    ("config.recommended", "config.load"),  # the type of the configuration that it completes
     ("data.schema.manifest", "data.schema.unpublished"),  # only for a dataset that is unfinished
     ("config.features", "config.load"),  # the type of the configuration that calls it
     ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
