@@ -29,7 +29,6 @@ from mpidl.errors import DataError
 ROWS = 1 << 16  # rows that are read at a time
 # The frequency of pandas periods -> the NumPy unit in which they count from 1970
 _PERIODS = {"Y": "Y", "Q": "3M", "M": "M", "W": "W", "D": "D", "h": "h", "min": "m", "s": "s"}
-_CASTS_VIEWS = arrow.cpp_version_info.major >= 18  # string views, which Polars writes
 
 
 class StoredTable(TableFile):
@@ -93,7 +92,7 @@ class StoredTable(TableFile):
             name: field
             for name, field in fields.items()
             if _pandas_type(field)
-            or _needs_string_copy(field.type)
+            or _has_view_categories(field.type)
             or (arrow.types.is_dictionary(field.type) and not is_text(field.type))
             or (arrow.types.is_duration(field.type) and name in numbers)
         }
@@ -141,18 +140,18 @@ def _pandas_type(field: Any) -> str:
     return str(metadata.get(b"ARROW:extension:metadata")) if is_pandas else ""
 
 
-def _needs_string_copy(kind: arrow.DataType) -> bool:
-    """Return whether a column has string views, for which this pyarrow has too few functions."""
-    kind = kind.value_type if arrow.types.is_dictionary(kind) else kind
-    return not _CASTS_VIEWS and bool(kind == arrow.string_view())
+def _has_view_categories(kind: arrow.DataType) -> bool:
+    """Return whether categories are string views, which Polars writes and pyarrow cannot decode."""
+    return bool(arrow.types.is_dictionary(kind) and kind.value_type == arrow.string_view())
 
 
 def _to_plain(column: Any, field: Any) -> Any:
     """Decode categories; convert intervals to strings, periods to times, durations to seconds."""
+    if _has_view_categories(column.type):
+        strings = column.dictionary.cast(arrow.string())
+        return arrow.DictionaryArray.from_arrays(column.indices, strings)
     if arrow.types.is_dictionary(column.type):
         return _to_plain(column.dictionary, field).take(column.indices)
-    if _needs_string_copy(column.type):
-        return arrow.array(column.to_pylist(), arrow.string())
     column = getattr(column, "storage", column)
     if arrow.types.is_duration(column.type):
         return to_arrow(dates_to_seconds(column))

@@ -111,10 +111,7 @@ def test_words_as_other_programs_write_them(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.parametrize("is_coded", [False, True])
-def test_string_views_are_copied_for_a_pyarrow_that_cannot_cast_them(
-    is_coded, tmp_path, monkeypatch
-):
-    monkeypatch.setattr("mpidl.data.tables.stored._CASTS_VIEWS", False)
+def test_string_views_are_read(is_coded, tmp_path):
     words = ["oak", None, "a name of more than 12 bytes", "oak"]
     views = arrow.array(words, arrow.string_view())
     if is_coded:  # as Polars writes categories
@@ -122,9 +119,12 @@ def test_string_views_are_copied_for_a_pyarrow_that_cannot_cast_them(
         views = arrow.DictionaryArray.from_arrays(indices, arrow.array(words[::2], views.type))
     path = write(tmp_path / "1.arrow", arrow.table({"word": views, "y": [0.5, 1.5, 2.5, 3.5]}))
     (batch,) = ArrowTable([path]).plain((), (0, 1)).read(["word"], 1, 4)
-    assert batch["word"].type == arrow.string() and batch["word"].to_pylist() == words[1:]
+    assert batch["word"].to_pylist() == words[1:]
     with raises(DataError, match="row 1 has no value", column="word"):
         open_source([path], Roles(labels=("y",)))
+    complete = arrow.table({"x": [0.5, 1.5], "word": views.slice(2)})
+    source = open_source([write(tmp_path / "2.arrow", complete)], Roles(labels=("word",)))
+    assert [source.class_names[label] for label in source.read(0, 2)["label"]] == words[2:]
 
 
 def test_labels_do_not_wrap_around(tmp_path: Path) -> None:
