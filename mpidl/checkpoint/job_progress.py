@@ -25,7 +25,7 @@ class Saved:
 
     @property
     def place(self) -> Path:
-        """The path that identifies the run: the folder of a step-N.h5 file, else the file."""
+        """Return the path that identifies the run: a step-N.h5 file's folder, else the file."""
         return self.path.parent if step_in_name(self.path) >= 0 else self.path
 
 

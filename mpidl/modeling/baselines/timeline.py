@@ -8,7 +8,7 @@ For example, with hourly rows, windows of three rows and a label two rows ahead:
     1        rows 11-13   11          15            15:00          1            unknown
     2        rows 12-14   12          16            16:00          2            sample 0's label
 
-Samples with equal times, such as those of several stations, share a time index. The past class is
+Samples with equal times, for example from several stations, share a time index. The past class is
 the class in a window's last row, which the persistence baseline predicts.
 """
 
