@@ -26,6 +26,7 @@ from mpidl.assembly.module_search import (
     settle_interface,
 )
 from mpidl.assembly.python_state import align_construction, load_loss_state, load_python_state
+from mpidl.assembly.samples import draw_first_step
 from mpidl.backend import Ops
 from mpidl.backend.select import backend_name, count_gpus, has_gpus
 from mpidl.base.log import logger, muted_warnings, route_messages
@@ -447,7 +448,7 @@ def try_loss(
         return
     arrays = samples or {name: _make_up_samples(field) for name, field in fields.items()}
     numbers = np.arange(len(next(iter(arrays.values()))))
-    targets = task.targets(task.draw(arrays, numbers, (0, 0), 0))  # a window of a trajectory
+    targets = task.targets(draw_first_step(task, arrays, numbers))
     outputs = np.random.default_rng(0).random((len(targets), *output_shape)).astype(task.dtype)
     if example is not None and np.isfinite(example).all():
         share = outputs[:, :1]  # mixtures of valid rows differ, and are valid too

@@ -10,8 +10,7 @@ from typing import Any, cast
 import msgspec
 
 from mpidl.base.usercode.code import Code, is_code
-from mpidl.comm.context import Context
-from mpidl.comm.nodes.handshake import require_same
+from mpidl.comm.context import Context, require_same
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.config.load import guard_code

@@ -14,6 +14,7 @@ Concepts and the modules that own them:
 from typing import TYPE_CHECKING
 
 from mpidl.base.registry import export_lazily
+from mpidl.checkpoint.attempts import forget_attempts
 from mpidl.checkpoint.file.arrays import read_checkpoint
 from mpidl.checkpoint.file.format import (
     BEST,
@@ -37,7 +38,6 @@ from mpidl.checkpoint.file.writer import Writing, begin_writing, save, save_file
 from mpidl.checkpoint.restarts import NAME as RESTARTS
 from mpidl.checkpoint.restarts import (
     bad_in_memory,
-    forget_attempts,
     forget_restarts,
     give_up_bad,
     name_in_memory,
