@@ -14,8 +14,8 @@ from mpidl.base.files.outages import (
     retrying,
 )
 from mpidl.base.log import logger
+from mpidl.checkpoint.job_progress import note_resumable
 from mpidl.checkpoint.loops import check_folder_identity, keep_unrestored
-from mpidl.checkpoint.restarts import note_resumable
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.errors import RunLockError
