@@ -99,6 +99,7 @@ def _isolate_test(request: pytest.FixtureRequest) -> Iterator[None]:
     _forget_encrypted_inputs()
     _forget_backend()
     _forget_stated_arithmetic()
+    _forget_restored_order()
     with pytest.MonkeyPatch.context() as patch:
         if nccl := sys.modules.get("mpidl.comm.device.nccl"):
             # The GPU groups of earlier tests must not count against the limit.
@@ -125,6 +126,12 @@ def _protect_captured_stderr() -> None:
     """
     if absl := sys.modules.get("absl.logging"):
         absl.get_absl_handler().python_handler.stream = sys.__stderr__
+
+
+def _forget_restored_order() -> None:
+    """Keep an old checkpoint that one test has resumed from deciding the next one's windows."""
+    if sampler := sys.modules.get("mpidl.data.loading.sampler"):
+        sampler.automatic_windows.is_enabled = True
 
 
 def _forget_encrypted_inputs() -> None:

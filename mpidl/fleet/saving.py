@@ -20,6 +20,7 @@ from mpidl.config import Config, ModelConfig, SyncConfig
 from mpidl.config.sections import DataConfig, LossConfig, OptimConfig
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
+from mpidl.data.loading.sampler import automatic_windows
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, name_loss
@@ -187,6 +188,7 @@ class LoopCheckpoints:
         config, inputs = describe_loop(self.model, loss, self.arrays.optimizer, self.sync)
         origins = (self._origin,) if self.context.is_root else ()
         meta = self.arrays.describe(config, step, inputs=inputs, origins=origins)
+        meta = msgspec.structs.replace(meta, has_automatic_windows=automatic_windows.is_enabled)
         if self.context.is_root:  # only its metadata is written
             try:
                 described = self.describer.complete(meta, path)
@@ -229,6 +231,7 @@ class LoopCheckpoints:
             self.load_state(state)
             unused = [name for name in state.names() if name.startswith("strategy.")]
             log_dropped(unused, "the loop has other settings now")
+        automatic_windows.restore(snapshot.meta.has_automatic_windows)
         return state, optimizer_steps
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], file: str) -> None:

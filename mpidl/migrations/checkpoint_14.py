@@ -65,6 +65,8 @@ def _infer_facts(old: Meta) -> Tree:
         facts["uses_chat_template"] = False
     if old.numbers or old.release.startswith(("0.2.", "0.3.", "0.4.", "0.5.")):  # 0.1.0 has numbers
         facts["has_uncorrected_updates"] = True
+    if settings_14.is_run(old.config) and old.config["data"]["train"] == "":  # a custom loop
+        facts["has_automatic_windows"] = False
     return facts
 
 

@@ -23,6 +23,7 @@ from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm import context as job
 from mpidl.comm import objects
 from mpidl.comm.context import Context
+from mpidl.data.loading.sampler import automatic_windows
 from mpidl.environment import ACCEPT_RESTART
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.files.outages import (
@@ -545,6 +546,7 @@ class State:
         if self._commits:  # this job has written the file
             self._lacks_progress = False
         self._commits = snapshot.meta.step
+        automatic_windows.restore(snapshot.meta.has_automatic_windows)
 
     def _load_version_1(self, first: files.Arrays, local: files.Arrays) -> None:
         trees = files.read_version_1(first)

@@ -167,6 +167,8 @@ class Meta(msgspec.Struct, frozen=True):
             template; None if that is unknown, or if there is no template.
         has_uncorrected_updates: Whether an asynchronous strategy resumes without its corrections.
             Only a migration sets it; the run state keeps the fact from then on.
+        has_automatic_windows: Whether the samplers of a custom loop choose their windows, on which
+            its sample order depends; None for other checkpoints.
         module_call: How training has called the model, if that is a PyTorch module.
         network: The layers of a model that `save_model` or a fleet loop has saved.
     """
@@ -199,6 +201,7 @@ class Meta(msgspec.Struct, frozen=True):
     external: ExternalFile | None = None
     uses_chat_template: bool | None = None
     has_uncorrected_updates: bool = False
+    has_automatic_windows: bool | None = None
     module_call: ModuleCall | None = None
     network: StoredNetwork | None = None
 

@@ -402,7 +402,7 @@ def choose_window(sampler: LaneSampler, reader: Reader | Mixture) -> None:
     size = WindowSize(WINDOW_BYTES, READ_BYTES)
     steps = size.steps(reader, sampler.samples, sampler.global_batch, pairs=sampler.pairs)
     sampler._set_window(steps)
-    if has_grown(sampler, reader, WINDOW_BYTES):
+    if sampler.window and has_grown(sampler, reader, WINDOW_BYTES):
         try:
             check_window_memory(sampler, reader.manifest.sample_bytes, launcher.local_size())
         except ConfigError as error:

@@ -29,6 +29,7 @@ from mpidl.checkpoint.snapshot.pieces import EDGE, ArrayPiece, Snapshot, distrib
 from mpidl.collectives.schedule import block_range
 from mpidl.comm import codec
 from mpidl.comm.context import Context
+from mpidl.data.loading.sampler import automatic_windows
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files.decoding import decode_msgpack
 from mpidl.nn.torch.snapshot.codec import Bytes, DonatedBytes
@@ -81,7 +82,8 @@ def select_share(
     step: int, entries: Entries, shards: Arrays, context: Context, checksums: HostChecksums
 ) -> Snapshot:
     """Return the part of a checkpoint that this rank writes; large arrays are views. Collective."""
-    meta = ckpt.Meta.of({"data": {"train": ""}}, step)  # a loop has no settings
+    settings = {"data": {"train": ""}}  # a loop has none
+    meta = ckpt.Meta.of(settings, step, has_automatic_windows=automatic_windows.is_enabled)
     state = _deduplicate(entries, context, checksums)
     snapshot = ckpt.select(meta, {}, RunState(own=state.own | shards), context)
     replicated = {f"{ckpt.OWN}{name}": array for name, array in state.shared.items()}
