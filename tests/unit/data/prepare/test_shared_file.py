@@ -1,6 +1,7 @@
 """The ranks of a shared file write the index that one process would compute from the whole file."""
 
 import hashlib
+import io
 import zlib
 from dataclasses import replace
 from pathlib import Path
@@ -12,12 +13,16 @@ import pytest
 from mpidl.data import ShardWriter
 from mpidl.data.prepare import shared_file
 from mpidl.data.prepare.growing import spool
+from mpidl.data.storage.arrays import shard_index
 from mpidl.data.storage.arrays.shard_index import read_index
 from mpidl.errors import DataError
 from mpidl.files import sharedfs
 from mpidl.files.sharedfs import PAGE
+from mpidl.storage import Operation
+from mpidl.storage.reading import open_plaintext
 from tests.support.data.simulations import read_dataset
 from tests.support.raising import raises
+from tests.support.security.keys import keys  # noqa: F401
 from tests.support.thread_ranks import on_ranks
 
 SET = Path("set")
@@ -61,7 +66,10 @@ def test_the_index_is_that_of_hashlib_and_zlib(seed, monkeypatch):
     with h5py.File(SET / shard.file) as file:
         for name in "xy":
             assert np.array_equal(file[name], np.concatenate([share[name] for share in shares]))
-    content = (SET / shard.file).read_bytes()
+    check_index((SET / shard.file).read_bytes(), shard)
+
+
+def check_index(content, shard):
     index = read_index(lambda at, size: np.frombuffer(content, np.uint8, size, at), shard.index)
     levels = [content[: index.size]]
     while len(levels[-1]) > 32:
@@ -71,6 +79,26 @@ def test_the_index_is_that_of_hashlib_and_zlib(seed, monkeypatch):
     table = np.frombuffer(content[shard.index.offset + shard.index.bytes :], "<u4")
     assert table.tolist() == [zlib.crc32(part) ^ salt for part in split_blocks(levels[0])]
     assert len(content) == shard.bytes
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("size", [10, 3_000_001, 7_500_000])
+@pytest.mark.usefixtures("keys")
+def test_a_file_of_parts_needs_few_crcs_in_memory(size, is_encrypted, monkeypatch):
+    def add(table, crcs, original=shard_index._CrcWriter.add):
+        original(table, crcs)
+        assert len(table._held) <= 1500
+
+    monkeypatch.setattr(shard_index, "HELD_CRC_BYTES", 1500)
+    monkeypatch.setattr(shard_index._CrcWriter, "add", add)
+    with (
+        Operation(seal_for=["bob"] * is_encrypted),
+        ShardWriter(SET, shared=not is_encrypted) as writer,
+    ):
+        writer.append_parts(u=np.random.default_rng(size).integers(256, size=size, dtype="u1"))
+    (shard,) = writer.manifest.shards
+    with io.BufferedReader(open_plaintext(SET / shard.file)) as file:
+        check_index(file.read(), shard)
 
 
 def test_rank_0_receives_no_checksums_and_reads_few_pages(monkeypatch):
