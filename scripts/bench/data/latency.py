@@ -2,7 +2,8 @@
 
 The latency is emulated by slow_files.c, and a step is a sleep. The peer opens the file for each
 sample in 4 DataLoader workers, as DLIO's HDF5 reader does; mpidl gets 4 cores too. The rates of the
-volumes and images are DLIO's for CosmoFlow and ResNet on an H100. Needs a C compiler.
+volumes and images are DLIO's for CosmoFlow and ResNet on an H100. The windows are set, because a
+loader would keep these small datasets in memory. Needs a C compiler.
 """
 
 from __future__ import annotations
