@@ -18,9 +18,9 @@ from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig, SyncConfig
 from mpidl.config.sections import DataConfig, LossConfig, OptimConfig
+from mpidl.data.loading.sampler import automatic_windows
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
-from mpidl.data.loading.sampler import automatic_windows
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, name_loss

@@ -85,8 +85,9 @@ def run_state(stop, *, has_loop=True, **options):
     with open_loader(**options) as loader:
         if not has_loop:
             state.restore()
-        for state.epoch in state.loop(range(2)) if has_loop else range(state.epoch, 2):
-            for batch in state.iterate(loader.epoch(state.epoch)):
+        for epoch in state.loop(range(2)) if has_loop else range(state.epoch, 2):
+            state.epoch = epoch
+            for batch in state.iterate(loader.epoch(epoch)):
                 samples += list_samples([batch])
                 state.done += 1
                 if state.done == stop:

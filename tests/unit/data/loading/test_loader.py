@@ -1,12 +1,14 @@
 """The loader delivers the stored samples that the sampler has drawn, on any number of ranks."""
 
 import itertools
+import threading
 from contextlib import closing
 
 import numpy as np
 import pytest
 
 from mpidl.data import LaneSampler, Loader, Reader, ShardWriter
+from mpidl.data.loading import loader as loading
 from mpidl.data.loading import training
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.errors import ConfigError
@@ -108,3 +110,30 @@ def test_a_default_window_that_exceeds_the_memory_is_an_error(large, monkeypatch
     with raises(ConfigError, option="window"):
         Loader(large, LaneSampler(len(X), 6))
     assert read_epochs(large, 0, 1, (0, 0), window=4)
+
+
+@pytest.mark.parametrize("order", ["blocks", "lanes", "uniform"])
+@pytest.mark.parametrize("first_step", [0, 2, 6])
+def test_the_first_batch_does_not_wait_for_its_window(large, monkeypatch, order, first_step):
+    def read(loader, window, memory, original=Loader._read):
+        assert has_batch.wait(60)
+        return original(loader, window, memory)
+
+    def describe(batch):
+        assert np.array_equal(batch.arrays["x"], X[batch.samples])
+        assert not batch.arrays["x"].flags.writeable
+        has_batch.set()
+        return batch.step, batch.count, batch.global_count, batch.samples.tolist()
+
+    def list_batches():
+        sampler = LaneSampler(len(X), 6, window=3, order=order)
+        with closing(Loader(large, sampler)) as loader:
+            return [describe(batch) for n in (0, 1) for batch in loader.epoch(n, first_step)]
+
+    has_batch = threading.Event()
+    expected = list_batches()
+    has_batch.clear()
+    for name in ("SAMPLE_READ_BYTES", "EARLY_BYTES", "EARLY_STEPS"):
+        monkeypatch.setattr(loading, name, 1)
+    monkeypatch.setattr(Loader, "_read", read)
+    assert list_batches() == expected
