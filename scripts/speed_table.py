@@ -65,10 +65,12 @@ def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
     sparse += select(tables["sparse"], "speedup (range)", only="hogwild")
     built_in = select(tables["train-step"], "speedup")
     small = select(tables["surrogates"], "speedup over PyTorch", only="step.*float32")
+    loop = select(tables["plain-loop"], "speedup (range)")
     exported = select(tables["solver-calls"], "speedup", only="-O2")
     return [
         Claim("training a PyTorch module", "pytorch-modules", "DDP", dense),
         Claim("a built-in model", "built-in-models", "DDP", built_in),
+        Claim("the program above", "the-readmes-loop", "NumPy and mpi4py", loop),
         Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse),
         Claim("small float32 surrogates", "scientists-models", "PyTorch", small),
         Claim("calling an exported MLP", "calls-from-a-solver", "ONNX Runtime", exported),
@@ -84,7 +86,9 @@ def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
         reading += [rate / peer for rate in select([row], "first epoch", "later epochs")]
     writing = select(tables["writer"], "speedup (range)", only="append|shared=")
     copying = select(tables["plain-copying"], "speedup (range)")
+    copying += select(tables["plain-commands"], "speedup (range)", only="`shard`")
     checkpoints = select(tables["checkpoint"], "value", only="speedup over torch")
+    checkpoints += select(tables["plain-state"], "speedup (range)")
     for column in "stall", "durable after":
         state, *peers = select(tables["state-commit"], column)
         checkpoints.append(min(peers) / state)
@@ -93,7 +97,7 @@ def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
         Claim("the ring", "", "Open MPI", divide(mpi, ring)),
         Claim("reading", "data-loading", "h5py or `np.memmap`", reading),
         Claim("writing", "writing", "h5py", writing),
-        Claim("sharding and staging", "sharding-and-staging", "h5py; a copy", copying),
+        Claim("sharding and staging", "sharding-and-staging", "h5py, pandas; a copy", copying),
         Claim("checkpoints", "checkpoints", "PyTorch", checkpoints),
     ]
 

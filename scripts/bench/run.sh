@@ -67,12 +67,12 @@ bench writer 900 python scripts/bench/data/writer.py
 bench plain-reading 600 bash -c 'for size in small large; do
     mpirun -n 2 python scripts/bench/defaults/reading.py "$size" || exit
 done'
-extra plain-loop 600 env -u OMP_NUM_THREADS bash -c 'loop=scripts/bench/defaults/loop.py
+bench plain-loop 600 env -u OMP_NUM_THREADS bash -c 'loop=scripts/bench/defaults/loop.py
     mpirun -n 2 python "$loop" && python "$loop"'
-extra plain-state 600 mpirun -n 2 python scripts/bench/defaults/state.py
-extra plain-commands 900 env -u OMP_NUM_THREADS \
+bench plain-state 600 mpirun -n 2 python scripts/bench/defaults/state.py
+bench plain-commands 900 env -u OMP_NUM_THREADS \
     python scripts/bench/defaults/commands.py tables arrays predict start
-extra tiles 600 python scripts/bench/defaults/tiles.py
+bench tiles 600 python scripts/bench/defaults/tiles.py
 bench plain-copying 600 python scripts/bench/data/plain_peers.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
