@@ -4,7 +4,7 @@
 
 FOLDER must be visible to all ranks; the default is the working directory. The file has 128 MiB per
 rank, and is in the page cache of the nodes that have read it. The drivers alternate, and the table
-has medians after the first epoch. The windows are those of a full-size job: by default, a loader
+has medians after the first epoch. The loader uses the window of a full-size job: by default, it
 would read so small a file only once.
 """
 

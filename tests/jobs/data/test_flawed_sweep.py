@@ -73,7 +73,7 @@ def test_following_the_messages(dtype, tmp_path, monkeypatch, capsys):
             break
     else:
         pytest.fail(log)
-    assert f"{shard} does not match" in log and f"run=:{DIVERGED - 1},{DIVERGED + 1}:" in log
+    assert f"{shard}: does not match" in log and f"run=:{DIVERGED - 1},{DIVERGED + 1}:" in log
     test, manifest = read_dataset("pairs/test")
     assert manifest.samples + read_dataset("pairs/train")[1].samples == 18 * 19
     assert main(["train", "run.toml", "--set", "train.epochs=6"]) == 0
