@@ -32,6 +32,7 @@ from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm import context as job
 from mpidl.comm import objects
 from mpidl.comm.context import Context
+from mpidl.data.loading.sampler import automatic_windows
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
@@ -545,6 +546,7 @@ class State:
         if self._commits:  # this job has written the file
             self._lacks_progress = False
         self._commits = snapshot.meta.step
+        automatic_windows.restore(snapshot.meta.has_automatic_windows)
 
     def _load_version_1(self, first: files.Arrays, local: files.Arrays) -> None:
         trees = files.read_version_1(first)
