@@ -1,4 +1,4 @@
-"""Makes a PyTorch or Lightning module a layer of a run: state, custom steps, conversion.
+"""A PyTorch module or loss within a run: batches, targets' shapes, custom steps, conversion.
 
 It is imported only if a model uses such a module.
 

@@ -1,1 +1,1 @@
-"""The high-level Python API: `mpidl.fit`, `mpidl.load` and the `Run` that both return."""
+"""`mpidl.fit`, `mpidl.load` and `Run`: their arguments, and data in memory such as xarray's."""

@@ -1,4 +1,4 @@
-"""Fits a model to its data: construction, normalization, units, baselines, `save_model` files.
+"""Sets a run up for its data: axes, normalization, units, baselines; `save_model` files.
 
 Concepts and the modules that own them:
 

@@ -1,4 +1,4 @@
-"""Distributes a user's own PyTorch loop: `use_all_ranks`, `State`, Horovod's API, c10d.
+"""A user's own PyTorch or Lightning loop: `use_all_ranks`, `State`, Horovod's API, c10d.
 
     from mpidl.torch import State, use_all_ranks
 

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.places import WindowPlaces
+from mpidl.data.sources.layout.skipped_steps import DAY
 from mpidl.data.sources.source import Source
-from mpidl.importers.common.series.order import DAY
 
 
 def guess_gaps(source: Source, windows: WindowPlaces, times: NDArray[Any]) -> Indices:
