@@ -1,4 +1,4 @@
-"""Collectives with the API of Horovod, PaddlePaddle and torch.distributed.
+"""Single collective calls on arrays, as Horovod, Paddle and torch.distributed name them.
 
 See docs/reference/collectives.md.
 
