@@ -29,6 +29,7 @@ from mpidl.data.formats.hdf5_samples import (
 from mpidl.data.formats.hdf5_slices import open_slices
 from mpidl.data.formats.roles import note_absent_drops
 from mpidl.data.formats.sample_list import is_sample_list
+from mpidl.data.formats.tabular import Hdf5TableImporter
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.grid_comparison import JoinedGrid
@@ -66,6 +67,7 @@ from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import (
     LABEL_NAMES,
     Importer,
+    ReadRequest,
     Roles,
     Source,
     concatenated,
@@ -78,7 +80,7 @@ from mpidl.data.storage.arrays.unwritten import (
     find_unwritten,
     note_unwritten,
 )
-from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
+from mpidl.data.storage.hdf5 import h5py, is_hdf5, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError, Reason, find_reason
 from mpidl.files import reading
 
@@ -104,9 +106,28 @@ class Hdf5Importer(Importer):
 
     INPUT = "HDF5 files whose samples are rows, groups or files, optionally with a table of them"
     SUFFIXES = SUFFIXES
-    SEVERAL_FILES = True
     COLLECTIVE = True
     Options = Hdf5Options
+
+    @classmethod
+    def claims(cls, request: ReadRequest) -> bool:
+        """Claim files in place, and HDF5 files whose samples no other importer can select."""
+        paths = request.paths
+        roles = request.roles
+        if request.options.get("sample_per") in ("file", "group") and paths[0].is_dir():
+            return True
+        if request.options.keys() & {"dim", "variables", "table"}:  # options of other importers
+            return False
+        if roles.in_place:
+            return True
+        first = next((path for path in (paths[0], paths[-1]) if is_hdf5(path)), None)
+        if first is None or first.suffix == ".mat":
+            return False
+        if "sample_per" in request.options:
+            return True
+        if any(map(is_sample_list, paths)) and not Hdf5TableImporter.accepts(first):
+            return True
+        return needs_slices(paths, (*roles.features, *roles.labels))
 
     @classmethod
     def open(

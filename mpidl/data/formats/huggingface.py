@@ -11,6 +11,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +40,14 @@ from mpidl.data.schema.plan import OPEN, ColumnPlan, ReadingPlan
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.image_decoding import ImageOptions, ImageReader, Masks
 from mpidl.data.sources.labels import number_words, without_missing
-from mpidl.data.sources.source import LABEL_NAMES, Roles, Source, gather_ranks, name_files
+from mpidl.data.sources.source import (
+    LABEL_NAMES,
+    ReadRequest,
+    Roles,
+    Source,
+    gather_ranks,
+    name_files,
+)
 from mpidl.data.tables.arrays import to_numpy
 from mpidl.data.tables.arrow_file import ArrowTable
 from mpidl.data.tables.columns.kinds import is_id
@@ -133,14 +141,21 @@ def find_csv_preset(path: Path, roles: Roles, options: Mapping[str, Any]) -> tup
     return ()
 
 
-def choose_format(path: Path, roles: Roles, encoding: str | None) -> str | None:
+@lru_cache(1)  # both importers ask
+def choose_format(request: ReadRequest) -> str | None:
     """Return "huggingface" or "text" for a columnar file with images or text; None for a table."""
+    path = request.paths[0]
+    roles = request.roles
+    if "tokenizer" in roles.known.get("tokens", {}):
+        return "text"
+    if request.options.keys() - {"encoding"}:  # the options choose the format
+        return None
     columns = roles.plan.columns
     if [(plan.kind, plan.role) for plan in columns.values()] == [("text", "feature")]:
         return "text"
     if any(plan.why for plan in columns.values()):  # read the file like the training data
         return "huggingface" if is_record_plan(roles.plan) else None
-    table = _peek([path], {"encoding": encoding})
+    table = _peek([path], {"encoding": request.options.get("encoding")})
     if _find_preset(path, table, roles, {}):
         return "huggingface"
     records = [*_image_columns(table, roles), *_find_example_columns(table, roles)]

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.formats.recipes import reject_recipe_format
+from mpidl.data.formats.roles import with_absent_drops
 from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.manifest import suggest_splits
@@ -30,7 +31,7 @@ from mpidl.data.sources.image_decoding import (
 )
 from mpidl.data.sources.labels import choose_classes, with_case_rule
 from mpidl.data.sources.questions import or_opener
-from mpidl.data.sources.source import Importer, Roles, Source
+from mpidl.data.sources.source import Importer, ReadRequest, Roles, Source
 from mpidl.data.sources.tiff import Raster, read_tiff
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError
@@ -66,8 +67,6 @@ class ImagesImporter(Importer):
     """
 
     INPUT = "a folder of images, with one subfolder per class if any, or TIFF stacks (needs Pillow)"
-    SEVERAL_FILES = True
-    FIXED_FIELDS = True
 
     Options = FolderOptions
 
@@ -77,6 +76,10 @@ class ImagesImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: FolderOptions) -> Source:
+        return with_absent_drops(cls._open_images(paths, roles, options), roles)
+
+    @staticmethod
+    def _open_images(paths: Sequence[Path], roles: Roles, options: FolderOptions) -> Source:
         load_extra("PIL.Image", "reading images")
         reader = ImageReader.for_roles(options, roles)
         are_tiffs = all(path.is_file() and path.suffix.lower() in _TIFF for path in paths)
@@ -337,12 +340,21 @@ class HuggingFaceImporter(Importer):
 
     INPUT = "Parquet, Arrow or JSONL files with columns of images, text or chat messages"
     SUFFIXES = ParquetImporter.SUFFIXES
-    SEVERAL_FILES = COLLECTIVE = HEEDS_ROLES = True
+    COLLECTIVE = HEEDS_ROLES = True
     Options = RecordOptions
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
         return ParquetImporter.accepts(path)
+
+    @classmethod
+    def claims(cls, request: ReadRequest) -> bool:
+        """Claim the columnar files that hold images or text."""
+        if not cls.accepts(request.paths[0]):
+            return False
+        from mpidl.data.formats.huggingface import choose_format  # imports pyarrow
+
+        return choose_format(request) == "huggingface"
 
     @classmethod
     def open(

@@ -24,7 +24,14 @@ from mpidl.data.sources.array_files import (
 )
 from mpidl.data.sources.hdf5_attributes import read_attribute
 from mpidl.data.sources.questions import or_opener
-from mpidl.data.sources.source import LABEL_NAMES, Importer, Roles, Source, unusable
+from mpidl.data.sources.source import (
+    LABEL_NAMES,
+    Importer,
+    Roles,
+    Source,
+    require_one_file,
+    unusable,
+)
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows, open_array_rows
 from mpidl.data.storage.hdf5 import SIGNATURE, h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
@@ -56,7 +63,7 @@ class MatlabImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: PartOptions) -> Source:
-        (path,) = paths
+        path = require_one_file(paths, "matlab")
         with reading(path), open(path, "rb") as file:
             head = file.read(_BLOCK + len(SIGNATURE))
         contents = _read_v73(path) if head[_BLOCK:] == SIGNATURE else _read_v7(path)

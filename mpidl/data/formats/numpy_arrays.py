@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.formats.roles import note_absent_drops
+from mpidl.data.formats.roles import note_absent_drops, with_absent_drops
 from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.array_files import (
     PartOptions,
@@ -26,6 +26,7 @@ from mpidl.data.sources.source import (
     Importer,
     Roles,
     Source,
+    require_one_file,
     source_from_files,
     unusable,
 )
@@ -39,8 +40,6 @@ class IdxImporter(Importer):
 
     INPUT = "IDX files (the MNIST format), gzipped or not: the images, then the labels"
     SUFFIXES = (".idx", ".idx.gz", "-ubyte", "-ubyte.gz")
-    SEVERAL_FILES = True
-    FIXED_FIELDS = True
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
@@ -53,7 +52,7 @@ class IdxImporter(Importer):
             "check the file, or choose another --format, such as --format csv for a text table",
             "read its arrays",
         )
-        return source_from_files(paths, read_idx, remedy)
+        return with_absent_drops(source_from_files(paths, read_idx, remedy), roles)
 
 
 def read_idx(path: Path) -> NDArray[Any]:
@@ -84,7 +83,6 @@ class NpyImporter(Importer):
 
     INPUT = ".npy files of one array each: the features, then the labels"
     SUFFIXES = (".npy",)
-    SEVERAL_FILES = True
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: NoOptions) -> Source:
@@ -106,7 +104,7 @@ class NpzImporter(Importer):
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: PartOptions) -> Source:
-        (path,) = paths
+        path = require_one_file(paths, "npz")
         arrays, objects = {}, []
         try:
             archive = np.load(path, allow_pickle=False)

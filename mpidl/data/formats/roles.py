@@ -291,14 +291,16 @@ def reject_unknown_names(source: Source, where: str) -> None:
 
 
 def note_absent_drops(roles: Roles, has_array: Callable[[str], object]) -> list[str]:
-    """Return an `UnknownName` for each `--read NAME=drop` that names no array of an input.
-
-    Most importers call this themselves, because their sources lack the dropped arrays.
-    """
+    """Return an `UnknownName` for each `--read NAME=drop` that names no array of an input."""
     if roles.is_trained:  # new files may lack what training has dropped
         return []
     dropped = (name for name, array in roles.plan.arrays.items() if array.kind == "drop")
     return [UnknownName(name) for name in dropped if not has_array(name)]
+
+
+def with_absent_drops(source: Source, roles: Roles) -> Source:
+    """Add the notes of `note_absent_drops` to a source that still has the dropped fields."""
+    return source.with_notes(note_absent_drops(roles, source.fields.__contains__))
 
 
 def _has_column(source: Source, name: str) -> bool:

@@ -44,7 +44,6 @@ class CsvImporter(TableImporter):
 
     INPUT = "CSV and other delimited text, optionally compressed, or an Excel workbook"
     SUFFIXES = (".csv", ".csv.gz", ".tsv", ".tsv.gz", ".dat", *WORKBOOKS)
-    SEVERAL_FILES = True
 
     class Options(Section, frozen=True):
         """How to read a table.
@@ -213,7 +212,6 @@ class ParquetImporter(TableImporter):
 
     INPUT = "Parquet, Arrow, Feather or JSONL tables, or a partitioned Parquet folder"
     SUFFIXES = (*ARROW_SUFFIXES, *JSON_SUFFIXES)
-    SEVERAL_FILES = True
 
     class Options(Section, frozen=True):
         """How to read JSON.
@@ -273,7 +271,6 @@ class Hdf5TableImporter(TableImporter):
 
     INPUT = "HDF5 files with a table of named columns, as written by pandas and PyTables"
     SUFFIXES = (".h5", ".hdf5", ".hdf")
-    SEVERAL_FILES = True
     Options = TableOptions
 
     @classmethod

@@ -19,12 +19,12 @@ from numpy.typing import NDArray
 from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context, together
-from mpidl.data.formats.roles import note_absent_drops
+from mpidl.data.formats.roles import note_absent_drops, with_absent_drops
 from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.schema.field import MAX_CLASSES, Arrays, Reference
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.schema.ranges import overlaps
-from mpidl.data.sources.source import Importer, Roles, Source
+from mpidl.data.sources.source import Importer, ReadRequest, Roles, Source, name_files
 from mpidl.data.tables.text.content import TextBytes, open_bytes, read_up_to
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
@@ -234,6 +234,17 @@ WINDOW = 128
 Read = Callable[[int, int], NDArray[Any]]
 
 
+def _is_text_with_title(path: Path, roles: Roles) -> bool:
+    """Return whether a file would be a table without its title, but no option asks for columns."""
+    if path.suffix.lower() != ".txt" or roles.labels or roles.features or roles.plan.columns:
+        return False
+    if roles.known and "tokens" not in roles.known:
+        return False
+    from mpidl.data.tables.text.opening import is_table  # imports pyarrow
+
+    return is_table(path) and not is_table(path, skips_titles=False)
+
+
 class TextImporter(Importer):
     """Imports text as fixed-length token windows for language modeling.
 
@@ -245,9 +256,7 @@ class TextImporter(Importer):
 
     INPUT = "text files or a text column, as bytes or tokenized (needs tokenizers)"
     SUFFIXES = (".txt",)
-    SEVERAL_FILES = True
     COLLECTIVE = True
-    FIXED_FIELDS = True
 
     class Options(Section, frozen=True):
         """How to tokenize text and cut it into samples.
@@ -272,6 +281,25 @@ class TextImporter(Importer):
     def accepts(cls, path: Path) -> bool:
         """Accept .txt files, and columnar files, although those are usually read as tables."""
         return super().accepts(path) or ParquetImporter.accepts(path)
+
+    @classmethod
+    def claims(cls, request: ReadRequest) -> bool:
+        """Claim a corpus in a columnar file, and a language model's text that resembles a table."""
+        path = request.paths[0]
+        if ParquetImporter.accepts(path):
+            from mpidl.data.formats.huggingface import choose_format  # imports pyarrow
+
+            return choose_format(request) == "text"
+        if request.options or not _is_text_with_title(path, request.roles):
+            return False
+        if not request.roles.known:
+            raise DataError(
+                "may be text, or a table below a title",
+                file=name_files(request.paths),
+                option="--format",
+                remedy="add --format csv for a table, or --format text",
+            )
+        return True
 
     @classmethod
     def open(
@@ -305,10 +333,12 @@ class TextImporter(Importer):
             )
         if tokenizer is None:
             source = _windows(len(stream), stream.read, None, window, vocabulary, where)
+            source = source if is_column else with_absent_drops(source, roles)
             return replace(source, notes=(*notes, *source.notes), plan=plan)
         dtype = np.uint16 if vocabulary <= 1 << 16 else np.uint32
         tokens, borders = encode_texts(stream, tokenizer, dtype, window, context)
         source = _windows(len(tokens), lambda a, b: tokens[a:b], borders, window, vocabulary, where)
+        source = source if is_column else with_absent_drops(source, roles)
         source = replace(source, notes=(*notes, *source.notes), plan=plan)
         reference: Reference = {"tokenizer": name_vocabulary(tokenizer), "window": window}
         return source.with_metadata({"tokens": {"reference": reference}})

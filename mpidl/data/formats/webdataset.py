@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.formats.roles import with_absent_drops
 from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES, ImageOptions, ImageReader
 from mpidl.data.sources.source import MALFORMED, Importer, Roles, Source, unusable
@@ -31,8 +32,6 @@ class WebDatasetImporter(Importer):
 
     INPUT = "WebDataset archives: key.png, .jpg or .npy beside key.cls or .json with the class"
     SUFFIXES = (".tar",)
-    SEVERAL_FILES = True
-    FIXED_FIELDS = True
 
     Options = ImageOptions
 
@@ -64,7 +63,7 @@ class WebDatasetImporter(Importer):
 
         keys = [sample.key for sample in samples]
         if labels is None:
-            return images.describe(Source(len(samples), read, keys=keys))
+            return with_absent_drops(images.describe(Source(len(samples), read, keys=keys)), roles)
         source = Source(
             len(samples),
             read,
@@ -74,7 +73,7 @@ class WebDatasetImporter(Importer):
                 labels.read(start, stop) if name == "label" else read(start, stop)[name]
             ),
         )
-        return images.describe(source)
+        return with_absent_drops(images.describe(source), roles)
 
 
 @dataclass(frozen=True)

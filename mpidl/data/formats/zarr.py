@@ -36,7 +36,6 @@ class ZarrImporter(Importer):
 
     INPUT = "Zarr folders: arrays of equal length, or written by xarray (needs the zarr extra)"
     SUFFIXES = (".zarr",)
-    SEVERAL_FILES = True
     Options = VariableOptions
 
     @classmethod

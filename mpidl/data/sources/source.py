@@ -28,7 +28,7 @@ from mpidl.data.schema.ragged import Integers
 from mpidl.data.schema.ranges import Indices, list_indices, overlaps
 from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces
-from mpidl.data.sources.questions import or_opener
+from mpidl.data.sources.questions import or_opener, suggest_opener
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.files import meant
 from mpidl.messages import list_names
@@ -389,26 +389,36 @@ class WindowedSeries:
         return windows.starting_at(firsts)
 
 
+@dataclass(frozen=True, eq=False)
+class ReadRequest:
+    """The files to open, and what the user or a trained model says about them.
+
+    Attributes:
+        format: The name of the importer; None if it must be chosen.
+        options: The given format options by name, which are not parsed yet.
+    """
+
+    paths: Sequence[Path]
+    roles: Roles
+    format: str | None
+    options: Mapping[str, Any]
+
+
 class Importer(ABC):
     """Base class of raw data formats. A subclass declares the files that it accepts.
 
     Attributes:
         INPUT: Description of the input, for help and documentation.
         SUFFIXES: File name suffixes of this format.
-        SEVERAL_FILES: Whether the importer accepts more than one path.
         COLLECTIVE: Whether `open` is collective and takes the context as its last argument.
         HEEDS_ROLES: Whether `open` assigns the requested roles itself, as table importers do.
-        FIXED_FIELDS: Whether `open` also returns the fields that the user has dropped. If not, it
-            must report dropped names that match nothing.
         Options: The format's options; each becomes a command-line option.
     """
 
     INPUT: ClassVar[str]
     SUFFIXES: ClassVar[tuple[str, ...]] = ()
-    SEVERAL_FILES: ClassVar[bool] = False
     COLLECTIVE: ClassVar[bool] = False
     HEEDS_ROLES: ClassVar[bool] = False
-    FIXED_FIELDS: ClassVar[bool] = False
     Options: ClassVar[type[Section]] = NoOptions
 
     @classmethod
@@ -417,12 +427,22 @@ class Importer(ABC):
         return path.is_file() and path.name.lower().endswith(cls.SUFFIXES)
 
     @classmethod
+    def claims(cls, request: ReadRequest) -> bool:
+        """Return whether the roles, options or content need this importer, whatever the suffix.
+
+        Raises:
+            DataError: The files may have this format or another, and only the user can tell.
+        """
+        return False
+
+    @classmethod
     @abstractmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: Any) -> Source:
         """Return a source over files of this format.
 
+        Its notes must report the dropped names that match nothing; see `note_absent_drops`.
+
         Args:
-            paths: The files; exactly one unless `SEVERAL_FILES`.
             roles: Names of features and labels, where the user gives some.
             options: An instance of `Options`.
 
@@ -545,6 +565,17 @@ def require_existing(path: Path) -> None:
     if not path.exists():
         remedy = meant(path) or "check the path"
         raise DataError("the file or folder does not exist", file=path, remedy=remedy)
+
+
+def require_one_file(paths: Sequence[Path], format: str) -> Path:
+    """Return the only path; raise a `DataError` if there are several."""
+    if len(paths) > 1:
+        raise DataError(
+            f"expected one input of the format {format}, got {len(paths)}",
+            file=paths[1],
+            remedy=suggest_opener("to join the files, return the arrays of each"),
+        )
+    return paths[0]
 
 
 def unusable(error: Exception, path: Path, remedy: str) -> DataError:

@@ -65,7 +65,7 @@ def test_no_format_takes_the_files_of_another_one(
 
 
 @pytest.mark.core("npz")
-@pytest.mark.parametrize("name", [name for name in EXAMPLES if not IMPORTERS[name].SEVERAL_FILES])
+@pytest.mark.parametrize("name", ["npz", "matlab"])
 def test_each_format_says_how_many_files_it_takes(name: str, example: Any) -> None:
     paths, *_ = example
     with raises(DataError, match=f"format {name}.*2", file=paths[0]):
