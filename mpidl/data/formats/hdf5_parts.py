@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import NamedTuple
 
 from mpidl.data.sources.array_files import PARTS, choose_part, plain_field, split_of
-from mpidl.data.sources.hdf5_discovery import field_names, list_variables, match_paths
+from mpidl.data.sources.hdf5_discovery import FileListing, field_names, match_paths
 from mpidl.data.sources.source import Roles
 from mpidl.errors import DataError
 
@@ -30,7 +29,7 @@ class NamedPart(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
+def select_named_part(first: FileListing, roles: Roles, part: str | None) -> NamedPart:
     """Apply --part to names such as x, and to a model's stored names such as x_train or train/x.
 
     Raises:
@@ -38,7 +37,8 @@ def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
     """
     if not roles.features:
         return NamedPart(roles, {})
-    stored = [name for names in list_variables(path) for name in names]
+    path = first.path
+    stored = first.paths
     by_name = {
         name: splits
         for name in (*roles.features, *roles.labels)
@@ -46,7 +46,7 @@ def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
     }
     parts = tuple(split for split in PARTS if any(split in splits for splits in by_name.values()))
     is_mixed = len(set(map(split_of, by_name)) - {""}) > 1  # such as the temperatures Te and Tr
-    is_exact = all(len(match_paths(name.strip("/"), stored)) == 1 for name in by_name)
+    is_exact = all(len(match_paths(name, stored)) == 1 for name in by_name)
     is_stored = roles.plan.files is not None and roles.plan.files.features == roles.features
     if len(parts) < 2 or is_mixed or (is_exact and not is_stored):
         if part and {split_of(name) for name in by_name} != {split_of(part)}:
@@ -59,7 +59,7 @@ def select_named_part(path: Path, roles: Roles, part: str | None) -> NamedPart:
     paths = {}
     for name, splits in by_name.items():
         members = splits.get(part, [])
-        members = match_paths(name.strip("/"), members) or members
+        members = match_paths(name, members) or members
         if len(members) != 1:
             raise DataError(
                 f"the part {part!r} must have one array for {name!r}, but has {len(members)}",

@@ -6,7 +6,7 @@ import shlex
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any, Literal
 
@@ -434,7 +434,7 @@ class Hdf5Samples:
         )
         if not self._raw:
             return described
-        return unpack_in_place(described, [variables] * len(self.files), self._roles.unpack)
+        return unpack_in_place(described, variables, len(self.files), self._roles.unpack)
 
     def _list_blocks(self) -> SampleBlocks:
         if not self._members:
@@ -492,7 +492,4 @@ def list_hdf5_files(paths: Sequence[Path]) -> list[str]:
             remedy = f"name the files, or a folder with files {', '.join(SUFFIXES)}"
             raise DataError("holds no HDF5 files", file=path, remedy=remedy)
         files += sorted(names, key=natural_key)
-    for first, second in pairwise(sorted(files)):
-        if first == second:
-            raise DataError("is given twice", file=first, remedy="name each file once")
     return files

@@ -13,8 +13,8 @@ keys. They are static (without a sample axis), so the first serves three samples
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import lru_cache
 from itertools import chain, zip_longest
@@ -26,13 +26,13 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.data.formats.hdf5_paths import COLUMN, ArrayMatch, Hdf5Files
+from mpidl.data.formats.hdf5_reading import RangeReader, SliceFiles
 from mpidl.data.formats.hdf5_samples import SamplePer, list_hdf5_files
 from mpidl.data.formats.hdf5_survey import FieldSurvey, SurveyedField
 from mpidl.data.formats.roles import note_absent_drops
 from mpidl.data.formats.sample_list import SampleList, is_sample_list
 from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import Field, FieldMetadata, RaggedAxes
-from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.plan import ReadingPlan, SeriesPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.array_files import PARTS
@@ -46,10 +46,8 @@ from mpidl.data.sources.source import Roles, Source, name_files
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.arrays.unwritten import LOST, note_unwritten
-from mpidl.data.storage.described.slices import SliceReader, to_class_name
+from mpidl.data.storage.described.slices import to_class_name
 from mpidl.data.storage.hdf5 import trusted_dataset
-from mpidl.data.storage.shard_cache import ShardCache
-from mpidl.data.storage.shard_file import ShardFile
 from mpidl.errors import DataError
 from mpidl.files import reading
 
@@ -143,8 +141,7 @@ class _SlicedFiles:
         self._survey = survey
         self._fields = fields
         self._paths = survey.files.paths
-        self._numbers = {path: number for number, path in enumerate(self._paths)}
-        self._cache = ShardCache()
+        self._files = SliceFiles(self._paths)
         self._main = max(
             fields.values(),
             key=lambda f: (f.rows.sum(), f.stored.sample_axis is not None, len(f.matches)),
@@ -173,7 +170,7 @@ class _SlicedFiles:
         self._check_files()
 
         def column(name: str, start: int, stop: int) -> Any:
-            return cells[name][start:stop] if name in cells else _read(readers[name], start, stop)
+            return cells[name][start:stop] if name in cells else readers[name].read(start, stop)
 
         plans = {name: field.plan for name, field in self._fields.items() if field.plan.axes}
         return Source(
@@ -255,7 +252,7 @@ class _SlicedFiles:
         first = tuple(row or 0 for row in first)
         return SampleBlocks.of(self._paths, rows, files=files, groups=groups, first=first)
 
-    def _open_reader(self, name: str, field: SurveyedField) -> tuple[SliceReader, Indices]:
+    def _open_reader(self, name: str, field: SurveyedField) -> tuple[RangeReader, Indices]:
         """Return the reader of a field, and the lengths of its variable axes in each sample."""
         chosen, rows = self._pair(field)
         blocks = self._list_blocks([field.matches[index] for index in chosen], rows)
@@ -266,7 +263,7 @@ class _SlicedFiles:
         described = Field(field.dtype, shape, "other")
         if axes:
             described = Field(field.dtype, shape, "other", ragged=RaggedAxes(tuple(axes), 0))
-        reader = SliceReader(name, described, field.stored, blocks, self._use_file)
+        reader = self._files.reader(name, described, field.stored, blocks)
         return reader, np.repeat(shapes[:, axes], rows, axis=0) if axes else shapes[:0, :0]
 
     def _pair(self, field: SurveyedField) -> tuple[Sequence[int], Indices]:
@@ -441,7 +438,7 @@ class _SlicedFiles:
                 field = self._survey.survey(name, name)
         if (field.shapes != 1).any():
             raise KeyError(name)
-        return np.ravel(_read(self._open_reader(name, field)[0], 0, self._samples))
+        return np.ravel(self._open_reader(name, field)[0].read(0, self._samples))
 
     def _read_split_lists(self, name: str) -> NDArray[Any]:
         """Return each sample's split, if arrays such as `name`/train list the groups."""
@@ -465,24 +462,3 @@ class _SlicedFiles:
         with reading(path := self._paths[number]):
             dataset = trusted_dataset(files.file(number), name, path)
             return [to_class_name(text) for text in np.ravel(LibraryRows(dataset)[()]).tolist()]
-
-    @contextmanager
-    def _use_file(self, path: str) -> Iterator[ShardFile]:
-        def open_shard(number: int) -> ShardFile:
-            return ShardFile(Path(path), Shard(path, 0, 0), {}, self._cache.memory)
-
-        entry = self._cache.acquire(self._numbers[path], open_shard)
-        try:
-            assert entry.file is not None
-            yield entry.file
-        finally:
-            self._cache.release(entry)
-
-
-def _read(reader: SliceReader, start: int, stop: int) -> Any:
-    numbers = np.arange(start, stop)
-    if reader.field.ragged:
-        return reader.read_ragged(numbers)
-    out = np.empty((len(numbers), *reader.field.shape), reader.field.dtype)
-    reader.read_into(numbers, out)
-    return out

@@ -16,7 +16,7 @@ from mpidl.data.schema.description import FieldSlice
 from mpidl.data.schema.field import UNPACKED, FieldMetadata
 from mpidl.data.schema.grid import FieldGrid, GridAxis
 from mpidl.data.schema.grid_comparison import JoinedGrid
-from mpidl.data.schema.packing import Packing, StoredPacking
+from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, Axes
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.axes import SAID, read_axes, sample_axis, with_sample_axis
@@ -35,6 +35,7 @@ from mpidl.data.sources.hdf5_discovery import (
     Hdf5Variable,
     describe_dataset,
 )
+from mpidl.data.sources.layout.hdf5_unpacking import decode_in_place
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Roles, gather_ranks, rank_range
 from mpidl.data.storage.arrays.unwritten import find_unwritten
@@ -299,16 +300,11 @@ class FieldSurvey:
         first = variables[arrays.matches[0].file]
         packings = [variables.get(n, first).packing for n in range(len(self.files.paths))]
         is_scaled = self.roles.unpack and any(packing.is_scaled for packing in packings)
-        field.metadata.update(first.describe(packed=not is_scaled))
-        field.metadata["fits_float32"] = False
-        field.dtype = first.dtype
-        field.stored = msgspec.structs.replace(field.stored, dtype=first.dtype)
-        if is_scaled:
-            stored = tuple(map(StoredPacking.of, packings))
-            field.stored = msgspec.structs.replace(field.stored, packing=stored)
-            field.dtype = "float32" if all(p.fits_float32 for p in packings) else "float64"
-            field.metadata["fill"] = None
-        elif any(packing != first.packing for packing in packings):
+        dtype, scales, known = decode_in_place(first, packings, is_scaled)
+        field.metadata.update(known)
+        field.dtype = dtype.name if is_scaled else first.dtype
+        field.stored = msgspec.structs.replace(field.stored, dtype=first.dtype, packing=scales)
+        if not is_scaled and any(packing != first.packing for packing in packings):
             what = f"{field.given!r} must have the same scale and missing values in all files"
             raise DataError(
                 what,

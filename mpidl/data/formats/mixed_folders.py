@@ -73,5 +73,5 @@ def _has_array(path: Path, names: Sequence[str]) -> bool:
         return True
     with suppress(DataError):
         stored = [name for group in list_variables(path) for name in group]
-        return any(match_paths(name.strip("/"), stored) for name in names)
+        return any(match_paths(name, stored) for name in names)
     return False

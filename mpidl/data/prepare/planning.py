@@ -43,7 +43,7 @@ from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, su
 from mpidl.data.sources.series_gaps import can_insert
 from mpidl.data.sources.series_runs import ROWS_AS_STEPS
 from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast
-from mpidl.data.sources.source import Source, name_files
+from mpidl.data.sources.source import Source, name_files, reject_repeated_files
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.errors import ConfigError, DataError
 
@@ -190,7 +190,7 @@ class _Planner:
             source = narrowed(open_source(self._paths, **given))
         with together(context, "padding the samples"):
             if source.places and len(self._paths) > 1:
-                _reject_repeated_files(source.places.blocks.paths)
+                reject_repeated_files(source.places.blocks.paths)
             source = replace(source, notes=(*source.notes, *self._note_unused(source)))
             if not self._by_position and (context is None or context.is_root):
                 require_same_ids(source, self._windows is not None)
@@ -358,16 +358,6 @@ class _Planner:
                 )
                 return [*notes, note]
         return notes
-
-
-def _reject_repeated_files(paths: Sequence[str]) -> None:
-    """Reject a file that occurs twice, also through a link: it would reach several splits."""
-    names: dict[Path, str] = {}
-    for path in filter(None, paths):
-        if (real := Path(path).resolve()) in names:
-            what = "is given twice" + (f", also as {names[real]}" if names[real] != path else "")
-            raise DataError(what, file=path, remedy="name each file once")
-        names[real] = path
 
 
 def _select_rows(

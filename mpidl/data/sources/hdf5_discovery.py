@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
@@ -125,6 +125,19 @@ class Hdf5Variable:
         return not {"scale_factor", "add_offset"}.isdisjoint(self.meaning)
 
 
+class FileListing(NamedTuple):
+    """A file with its result of `list_variables`."""
+
+    path: Path
+    variables: dict[str, Hdf5Variable]
+    left_out: dict[str, str]
+
+    @property
+    def paths(self) -> list[str]:
+        """Return the paths of all HDF5 datasets, usable or not."""
+        return [*self.variables, *self.left_out]
+
+
 @dataclass(frozen=True)
 class ExaminedFile:
     """The HDF5 datasets of one file that can be used as fields, found without reading the data.
@@ -138,6 +151,7 @@ class ExaminedFile:
         columns: The HDF5 datasets with one number per sample by path, fields or not.
         arrays: The paths of all numeric HDF5 datasets.
         grids: The grids of the fields, by HDF5 path.
+        others: The HDF5 paths of the fields whose samples need not be their rows.
     """
 
     path: Path
@@ -148,6 +162,7 @@ class ExaminedFile:
     columns: dict[str, Hdf5Variable]
     arrays: tuple[str, ...]
     grids: dict[str, FieldGrid]
+    others: frozenset[str]
 
     @property
     def samples(self) -> int:
@@ -169,16 +184,14 @@ class ExaminedFile:
         }
         return dataclasses.replace(self, variables=variables)
 
-    def describe_unwritten(self, low: int, high: int) -> list[str]:
-        """Return `UnwrittenRows.describe` of each field for the rows [low, high)."""
-        return [self.unwritten[path].describe(low, high) for path in self.paths.values()]
 
-
-def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
+def examine(path: Path, wanted: Sequence[str], others: Sequence[str] = ()) -> ExaminedFile:
     """Return the fields of a file, reading at most a few of its rows.
 
     Args:
-        wanted: Names or paths of HDF5 datasets; empty for all that have a sample axis.
+        wanted: Names or paths of HDF5 datasets whose rows are the samples. If neither these nor
+            `others` are given, all such HDF5 datasets are fields.
+        others: Names or paths of HDF5 datasets that have another sample axis, or none.
 
     Raises:
         DataError: The file is unreadable, lacks a wanted HDF5 dataset, or has mismatched lengths.
@@ -187,13 +200,19 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
     with reading(path), open_file(path) as file:
         usable, left_out = _list_members(file, path, ())
         usual = [name for name, var in usable.items() if not (var.coordinate or var.is_map)]
-        chosen = choose_datasets(usable, left_out, wanted or usual, path)
+        chosen = choose_datasets(usable, left_out, wanted or (() if others else usual), path)
+        further = choose_datasets(usable, left_out, others, path)
         maps = {n: var for n, var in usable.items() if var.is_map and not var.coordinate}
         left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
-        _check_lengths(chosen, maps, path)
+        if chosen or not further:
+            _check_lengths(chosen, maps, path)
+        chosen |= further
         datasets = {name: trusted_dataset(file, name, path) for name in chosen}
-        arrays = [(item, 0) for item in datasets.values()]
-        unwritten = {name: find_unwritten(item, path, 0, arrays) for name, item in datasets.items()}
+        arrays = {name: (item, None if name in further else 0) for name, item in datasets.items()}
+        unwritten = {
+            name: find_unwritten(item, path, axis, list(arrays.values()))
+            for name, (item, axis) in arrays.items()
+        }
         grids = {name: read_hdf5_grid(item, path) for name, item in datasets.items()}
     names = field_names(chosen)
     rows = next(iter(chosen.values())).samples
@@ -206,6 +225,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         {name: variable for name, variable in usable.items() if variable.layout.shape == (rows,)},
         tuple(usable),
         grids,
+        frozenset(further),
     )
 
 
@@ -398,7 +418,7 @@ def choose_datasets(
     chosen = {}
     for name in wanted:
         path = name.strip("/")
-        fitting = match_paths(path, usable)
+        fitting = match_paths(name, usable)
         if len(fitting) > 1:
             raise DataError(
                 f"several datasets are named {name!r}: {list_names(fitting)}",
@@ -421,7 +441,8 @@ def choose_datasets(
 
 
 def match_paths(name: str, paths: Collection[str]) -> list[str]:
-    """Return `[name]` if it is one of the HDF5 paths, else all paths with that base name."""
+    """Return the HDF5 path that equals a name, or else all paths with that base name."""
+    name = name.strip("/")
     return [name] if name in paths else [path for path in paths if path.rpartition("/")[2] == name]
 
 
@@ -436,20 +457,24 @@ def field_names(paths: Collection[str]) -> list[str]:
 
 
 def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str], roles: Roles) -> None:
-    """Raise a `DataError` if a file is given twice or its fields differ from the first file's.
+    """Raise a `DataError` if a file's fields differ from the first file's.
+
+    The shapes of `ExaminedFile.others` are not compared, because they may be transposed.
 
     Args:
         unpacked: Fields that each file unpacks with its own scale, offset and missing values.
     """
     first = files[0]
-    seen: set[Path] = set()
     for file in files:
-        if file.path in seen:
-            raise DataError("is given twice", file=file.path, remedy="name each file once")
-        seen.add(file.path)
         for name in {**first.variables, **file.variables}:
             ours, other = first.variables.get(name), file.variables.get(name)
-            if ours is None or other is None or not _is_same_kind(ours, other, name in unpacked):
+            has_rows = first.paths.get(name) not in first.others
+            if not (
+                ours
+                and other
+                and (ours.dtype == other.dtype or name in unpacked)
+                and (ours.kind[1] == other.kind[1] or not has_rows)
+            ):
                 words = [
                     "no such field" if var is None else f"{var.dtype}{list(var.kind[1])}"
                     for var in (other, ours)
@@ -473,10 +498,6 @@ def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str], roles:
             if roles.by_position:
                 ignored |= {k for k in ours.meaning | other.meaning if k.endswith(OF_PROJECTION)}
             _check_meaning(name, ours, other, (first.path, file.path), ignored)
-
-
-def _is_same_kind(ours: Hdf5Variable, other: Hdf5Variable, is_unpacked: bool) -> bool:
-    return ours.kind == other.kind or (is_unpacked and ours.kind[1] == other.kind[1])
 
 
 def _check_meaning(
@@ -533,15 +554,7 @@ def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
     return [note] if packed else []
 
 
-def remarks(file: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = False) -> list[str]:
-    """Return notes for the user on HDF5 datasets that are skipped or have a scale or offset.
-
-    Args:
-        used: HDF5 datasets that are not reported as skipped.
-        unpacked: Whether scale and offset are applied when reading, so that they need no note.
-    """
-    notes = [] if unpacked else note_packed(file.variables)
+def note_left_out(file: ExaminedFile, used: Collection[str]) -> list[str]:
+    """Return a note on the HDF5 datasets that cannot be fields, except for those in `used`."""
     left = [f"{name} ({why})" for name, why in file.left_out.items() if name not in used]
-    if left:
-        notes.append(f"cannot be fields: {list_names(left, 8)}")
-    return notes
+    return [f"cannot be fields: {list_names(left, 8)}"] if left else []

@@ -567,6 +567,16 @@ def require_existing(path: Path) -> None:
         raise DataError("the file or folder does not exist", file=path, remedy=remedy)
 
 
+def reject_repeated_files(paths: Sequence[str]) -> None:
+    """Reject a file that occurs twice, also through a link: it would reach several splits."""
+    names: dict[Path, str] = {}
+    for path in filter(None, paths):
+        if (real := Path(path).resolve()) in names:
+            what = "is given twice" + (f", also as {names[real]}" if names[real] != path else "")
+            raise DataError(what, file=path, remedy="name each file once")
+        names[real] = path
+
+
 def require_one_file(paths: Sequence[Path], format: str) -> Path:
     """Return the only path; raise a `DataError` if there are several."""
     if len(paths) > 1:

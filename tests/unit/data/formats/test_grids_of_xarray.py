@@ -104,7 +104,8 @@ def test_several_stores(tmp_path: Path, suffix: str) -> None:
     np.testing.assert_array_equal(source.read(3, 17)["T"], expected[3:])
     for attributes in ({"units": "degC"}, {"standard_name": "dew_point"}, {"cell_methods": "x"}):
         other = save(tmp_path / f"{next(iter(attributes))}{suffix}", weather(**attributes))
-        with pytest.raises(DataError, match=f"attribute '{next(iter(attributes))}'") as caught:
+        named = "is in 'degC'" if "units" in attributes else f"attribute '{next(iter(attributes))}'"
+        with pytest.raises(DataError, match=named) as caught:
             open_source([*paths, other], features=["T"])
         assert caught.value.file == str(other)
 

@@ -10,6 +10,7 @@ import pytest
 
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
+from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.inference.inputs.samples import RawSamples
@@ -71,3 +72,44 @@ def test_files_that_do_not_fit(tmp_path: Path) -> None:
     assert "--feature" in caught.value.remedy
     with raises(DataError, file=one, column="run/fields/u"):
         open_source([one], features=["run/fields/u"])
+
+
+def test_a_static_feature_is_found_like_the_others(tmp_path: Path) -> None:
+    paths = [tmp_path / "a.h5", tmp_path / "b.h5"]
+    for number, path in enumerate(paths):
+        with h5py.File(path, "w") as file:
+            file[f"run{number}/u"] = X + number
+            file[f"run{number}/terrain"] = X[number]
+            file["energy"] = X[:, 0, 0]
+    plan = ReadingPlan(arrays={"terrain": ArrayPlan(("y", "x"))})
+    arrays = open_source(paths, "energy", features=["u", "terrain"], plan=plan).read(7, 11)
+    np.testing.assert_array_equal(arrays["u"], np.concatenate([X[7:], X[:2] + 1]))
+    np.testing.assert_array_equal(arrays["terrain"], X[[0, 0, 1, 1]])
+    np.testing.assert_array_equal(arrays["energy"], X[[7, 8, 0, 1], 0, 0])
+
+
+def write_samples_last(path: Path, units: str = "K") -> Path:
+    with h5py.File(path, "w") as file:
+        file["a/u"] = np.moveaxis(X, 0, -1)
+        file["b/u"] = np.moveaxis(X + 1, 0, -1)
+        file["a/u"].attrs["units"] = units
+    return path
+
+
+def test_arrays_with_samples_last_follow_the_rules_of_rows(tmp_path: Path) -> None:
+    plan = ReadingPlan(axes=("y", "x", "sample"))
+    paths = [write_samples_last(tmp_path / name) for name in ("a.h5", "b.h5")]
+    arrays = open_source(paths, plan=plan).read(8, 10)
+    np.testing.assert_array_equal(arrays["a.u"], X[[8, 0]])
+    np.testing.assert_array_equal(arrays["b.u"], X[[8, 0]] + 1)
+    other = write_samples_last(tmp_path / "c.h5", "degC")
+    with raises(DataError, match="degC"):
+        open_source([*paths, other], plan=plan)
+
+
+@pytest.mark.parametrize("options", [{}, {"sample_per": "file"}, {"features": ["run/*/t"]}])
+def test_a_file_is_refused_if_a_link_repeats_it(tmp_path: Path, options: dict[str, Any]) -> None:
+    path = write(tmp_path / "a.h5")
+    (tmp_path / "b.h5").symlink_to(path)
+    with raises(DataError, match="is given twice", file=tmp_path / "b.h5"):
+        open_source([path, tmp_path / "b.h5"], **options)
