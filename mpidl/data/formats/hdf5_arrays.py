@@ -205,12 +205,12 @@ def _note_unwritten(
 ) -> list[str]:
     assert source.places is not None
     starts = source.places.blocks.starts.tolist()
-    texts = []
+    places = []
     for number, low, high in overlaps(starts, *slice(*rows).indices(starts[-1])[:2]):
         for name, path in files[number].paths.items():
             text = files[number].unwritten[path].describe(low, high)
-            texts.append(text.removesuffix(LOST) if name in static else text)
-    return [LostRows(n) if isinstance(n, LostSamples) else n for n in note_unwritten(texts)]
+            places.append(text.removesuffix(LOST) if name in static else text)
+    return [LostRows(n) if isinstance(n, LostSamples) else n for n in note_unwritten(places)]
 
 
 def _note_absent(paths: Sequence[Path], roles: Roles) -> list[str]:

@@ -19,6 +19,7 @@ from mpidl.data.formats.hdf5_reading import RangeReader, SliceFiles
 from mpidl.data.schema.description import FieldSlice, SampleBlocks, block_key
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid_comparison import JoinedGrid
+from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.grids.joining import describe_joined
 from mpidl.data.sources.hdf5_discovery import ExaminedFile, check_alike, note_packed
@@ -70,6 +71,8 @@ def join_arrays(
         else:
             dtype, packing, known = decode_copy(variable, packings, name in decoded, name in packed)
         known["fits_float32"] &= name not in others
+        if axes[name] is None:
+            _check_static_dtypes(name, paths, packings)
         if axes[name] is None and dtype.kind == "b":
             known["encoded"] = "bool"
             dtype = np.dtype(np.uint8)
@@ -161,6 +164,15 @@ def _join_grids(
             remedy=or_opener(remedy, "give the arrays one layout"),
         )
     return joined
+
+
+def _check_static_dtypes(name: str, paths: Sequence[Path], packings: Sequence[Packing]) -> None:
+    first, *others = (packing.decode(np.empty(0, packing.stored)).dtype for packing in packings)
+    for path, dtype in zip(paths[1:], others, strict=True):
+        if dtype != first:
+            what = f"{name!r} is {dtype} here, but {first} in {paths[0]}"
+            remedy = or_opener("give it one dtype in all files", "convert the arrays")
+            raise DataError(what, file=path, column=name, remedy=remedy)
 
 
 def _drop_axis(shape: Sequence[int], axis: int | None) -> tuple[int, ...]:
