@@ -13,7 +13,7 @@ from mpidl.data.formats.hdf5_arrays import (
     find_string_labels,
     has_inner_sample_axis,
     is_one_sample,
-    open_arrays,
+    open_hdf5_arrays,
     select_datasets,
 )
 from mpidl.data.formats.hdf5_parts import select_named_part
@@ -132,7 +132,9 @@ def _open_uniform(
     split = select_named_part(first, roles, options.part)
     roles = split.roles
     try:
-        return open_arrays(paths, first, split, options.part, is_decided=bool(options.sample_per))
+        return open_hdf5_arrays(
+            paths, first, split, options.part, is_decided=bool(options.sample_per)
+        )
     except DataError as error:
         is_named = roles.features or roles.only_labels
         if is_named and (roles.pads or _are_transposed(paths, roles, error)):

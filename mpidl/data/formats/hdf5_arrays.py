@@ -45,7 +45,7 @@ from mpidl.errors import DataError
 from mpidl.files import reading
 
 
-def open_arrays(
+def open_hdf5_arrays(
     paths: Sequence[Path],
     listing: FileListing,
     split: NamedPart,
