@@ -58,7 +58,7 @@ from mpidl.data.sources.source import (
     Source,
     name_files,
 )
-from mpidl.data.sources.variables import counts_360_day_months
+from mpidl.data.sources.layout.cf_times import counts_360_day_months
 from mpidl.data.tables.importer import TableImporter, open_apart, open_paired
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
