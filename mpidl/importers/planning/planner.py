@@ -21,7 +21,7 @@ from mpidl.data.schema.plan import OPEN, GapRule, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
-from mpidl.data.sources.source import Source, name_files
+from mpidl.data.sources.source import Source, name_files, reject_repeated_files
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.errors import ConfigError, DataError
 from mpidl.importers.common.aligning import (
@@ -190,7 +190,7 @@ class _Planner:
             source = narrowed(open_source(self._paths, **given))
         with together(context, "padding the samples"):
             if source.places and len(self._paths) > 1:
-                _reject_repeated_files(source.places.blocks.paths)
+                reject_repeated_files(source.places.blocks.paths)
             source = replace(source, notes=(*source.notes, *self._note_unused(source)))
             if not self._by_position and (context is None or context.is_root):
                 require_same_ids(source, self._windows is not None)
@@ -358,16 +358,6 @@ class _Planner:
                 )
                 return [*notes, note]
         return notes
-
-
-def _reject_repeated_files(paths: Sequence[str]) -> None:
-    """Reject a file that occurs twice, also through a link: it would reach several splits."""
-    names: dict[Path, str] = {}
-    for path in filter(None, paths):
-        if (real := Path(path).resolve()) in names:
-            what = "is given twice" + (f", also as {names[real]}" if names[real] != path else "")
-            raise DataError(what, file=path, remedy="name each file once")
-        names[real] = path
 
 
 def _select_rows(
