@@ -206,7 +206,7 @@ def install() -> None:
     cupy, cupyx = make()
     sys.modules.update({"cupy": cupy, "cupyx": cupyx, "cupy.cuda": cupy.cuda})
     # Emulators written for 0.4 delete the entry of this former module.
-    spec = ModuleSpec("mpidl.adapter.cuda", None)
+    spec = ModuleSpec("mpidl.nn.torch.cuda", None)
     sys.modules.setdefault(spec.name, module_from_spec(spec))
     for name in ("runtime", "nccl"):
         sys.modules[f"cupy.cuda.{name}"] = getattr(cupy.cuda, name)

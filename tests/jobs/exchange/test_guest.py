@@ -10,7 +10,7 @@ import numpy as np
 from mpi4py import MPI
 import mpidl
 from mpidl import collectives
-from mpidl.comm import watchdog
+from mpidl.comm.hangs import watchdog
 watchdog.LEFT, watchdog._tick = 0.2, 0.02
 world, x = MPI.COMM_WORLD, np.ones(4)
 def ring(comm):

@@ -5,7 +5,7 @@
 SHORT_WATCHDOG = """
 def shorten_watchdog(seconds):
     from mpi4py import MPI
-    from mpidl.comm import watchdog
+    from mpidl.comm.hangs import watchdog
     MPI.COMM_WORLD.Barrier()
     watchdog._limit, watchdog._tick = lambda: seconds, seconds / 10
 """
@@ -14,7 +14,7 @@ def shorten_watchdog(seconds):
 # it. No timeout ends the job. The first argument of the script is the path of a marker file.
 LATE_RANK = """
 import faulthandler, pathlib, sys, time
-from mpidl.comm import watchdog
+from mpidl.comm.hangs import watchdog
 from mpidl.comm import context, mpi
 import logging
 marker = pathlib.Path(sys.argv[1])

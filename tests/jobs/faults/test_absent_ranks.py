@@ -34,7 +34,7 @@ WAITS = {
 # Rank 2 stays away from each operation until it has been reported. Reports do not end this job.
 ONE_AFTER_ANOTHER = """
 from pathlib import Path
-from mpidl.comm import watchdog
+from mpidl.comm.hangs import watchdog
 from mpidl.comm.context import init
 CONTEXT, deadline = init(), time.monotonic() + 150
 def record(text, missing):
@@ -75,7 +75,7 @@ def test_an_absent_rank_is_named(absent: str, reports: Path) -> None:
 @pytest.mark.slow
 def test_a_rank_whose_program_ends_before_the_others_is_named() -> None:
     """As of a loop that stops early by a loss that each rank has for itself."""
-    code = "from mpidl.comm import watchdog\nwatchdog.LEFT = 0.5\n"
+    code = "from mpidl.comm.hangs import watchdog\nwatchdog.LEFT = 0.5\n"
     ended = job(2, code + "for step in range(3 + 2 * rank): dist.all_reduce(x)")
     assert ended.status != 0 and ended.err.count("mpidl: error") == 1, ended.err
     assert has_line(ended.err, "rank 0", "rank 1 waits", "all_reduce"), ended.err
@@ -167,7 +167,7 @@ for move in moves[:{len(factors)}]:
 def test_a_loop_of_ones_own_does_not_wait_for_ever() -> None:
     code = f"""{SHORT_WATCHDOG}
 from mpidl import fleet
-from mpidl.comm import watchdog
+from mpidl.comm.hangs import watchdog
 from mpidl.comm.context import init
 fleet.init(watchdog=150)
 assert watchdog.patience() == 150

@@ -11,7 +11,7 @@ import logging, os, sys, threading, time
 import numpy as np
 from mpi4py import MPI
 from mpidl import collectives, create_ops, data, fleet, init, nn, optim, save_model
-from mpidl.comm import watchdog
+from mpidl.comm.hangs import watchdog
 from mpidl.comm.hangs import inquiry
 from mpidl.data.writing import meeting
 os.chdir(sys.path[0])

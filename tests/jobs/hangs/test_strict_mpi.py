@@ -59,7 +59,7 @@ def test_the_writer_and_the_other_calls_of_the_core(run, tmp_path):
 def test_the_watchdog_leaves_no_message_pending(run):
     code = """
 import mpidl
-from mpidl.comm import watchdog
+from mpidl.comm.hangs import watchdog
 watchdog._tick = 200
 mpidl.init()
 watchdog._watchdogs[0]._send(None, 0, watchdog.PROGRESS)
