@@ -37,7 +37,7 @@ class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 class FixedSum(msgspec.Struct, frozen=True):
     """Target channels that add up to `total` at each point.
 
-    What their predictions lack is divided among them in proportion to the variance of their errors,
+    What their predictions lack is added to them in proportion to the variance of their errors,
     which is `variance + growth * prediction**2`. A trace species therefore keeps its precision.
 
     Attributes:

@@ -11,12 +11,12 @@ PRECISE = 0.01  # error in the data's units, relative to the spread, that needs 
 MAX_LOSS = 1.5  # factor by which the logarithm may raise that error
 MAX_BIAS = 1.15  # of the true total over the predicted one
 MAX_NOISE = 0.9  # error in decades, relative to the spread, above which nothing was learned
-MAX_TOP_FRACTION = 0.25  # of the values that may lie in the top decade
+MAX_TOP_FRACTION = 0.25  # of the values that may be in the top decade
 MIN_UPPER_SPAN = 0.4  # of the decades that must lie above the median; evenly filled ones have 0.5
 
 
 def fills_decades(values: Doubles) -> bool:
-    """Return whether each decade matters, unlike in a quantity that only has a tail toward 0."""
+    """Return whether each decade matters; it does not if a quantity only has a tail toward 0."""
     sizes = abs(values[abs(values) > find_round_off(values)])
     low, middle, high, top = np.quantile(np.log10(sizes), (0.1, 0.5, 0.9, 0.99))
     is_even = high - middle >= MIN_UPPER_SPAN * (high - low)

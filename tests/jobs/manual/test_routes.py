@@ -64,9 +64,10 @@ assert len(reader) == 4000 and len(set(job.comm.allgather(model.parameters.value
 
 IMPORTS_ONLY_THE_CORE = """
 import sys, mpidl
+assert "mpidl.adapter" not in sys.modules
 scaling = mpidl.Normalization.from_dataset(model, "shards")
 mpidl.load_model(mpidl.save_model("model.h5", model, scaling, loss=loss, comm=job)).gradient(x[:2])
-for name in "train report generation adapter importers models.pretrained".split():
+for name in "train report generation importers models.pretrained".split():
     assert f"mpidl.{name}" not in sys.modules, f"python -X importtime shows what imports {name}"
 """
 

@@ -74,7 +74,7 @@ REFUSED = [
     *("data.robust=true", "data.ramps=4", "data.flag_missing=true", "data.forward_fill=true"),
     *("task.predict_change=true", "task.linear_path=true", "data.log=true", "task.prediction=0"),
     *("data.mean=9", "data.std=9", "data.drop_last=true", "model.name=mlp", "model.channels=[3]"),
-    *('data.tensors=["x"]', "task.limits.y.min=0"),
+    *('data.tensors=["x"]', "task.limits={y={min=0}}"),
     *(
         "model.weights=teacher/checkpoints/best.h5",
         'model.frozen=["conv2d1"]',
