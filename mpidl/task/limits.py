@@ -199,7 +199,7 @@ class LimitProjection:
         for _ in members:
             free_weight = xp.where(is_free, weights, 0.0).sum(axis=-1, keepdims=True)
             rest = abs(deficit) - xp.where(is_free, 0.0, room).sum(axis=-1, keepdims=True)
-            size = xp.maximum(size, rest / xp.where(free_weight > 0, free_weight, xp.inf))
+            size = xp.maximum(size, rest / xp.where(free_weight > 0, free_weight, np.inf))
             was_free, is_free = is_free, room > size * weights
             if (was_free == is_free).all():
                 break

@@ -228,3 +228,12 @@ def test_a_resumed_run_keeps_its_limits():
     with pytest.raises(CheckpointError, match=r"task\.limits"):
         fit(table, limits={"T": {"min": 0}}, resume=True)
     np.testing.assert_array_equal(fit(table, resume=True).predict(table), expected)
+
+
+def test_a_gpu_applies_the_same_limits(gpu_ops, rng):
+    fit(draw_table(), limits=GIVEN, steps=1)
+    projection = mpidl.load("run").predictor.spec.target.limits.make_projection(np.dtype("f8"))
+    values = rng.normal(size=(50, 5)) * [3000, 1, 1, 1, 1]
+    limited = gpu_ops.to_host(projection.apply(gpu_ops.to_device(values)))
+    assert_within(limited, 1e-14)
+    np.testing.assert_allclose(limited, projection.apply(values), atol=1e-14)

@@ -173,7 +173,7 @@ def test_checksums_cover_all_splits(run, monkeypatch):
     monkeypatch.setattr(reader_module, "EAGER_BYTES", 0)
     write_arrays("a.h5", DEMOS)
     run(f"index {PATTERNS} --checksum --split 0.5,0.5 --out data")
-    assert len(read_dataset("data/test")["x"]) == 15
+    assert len(read_dataset("data/test")["x"]) == 6 + 7  # two whole groups
     path = Path("a.h5")
     path.write_bytes(path.read_bytes().replace(np.float64(3).tobytes(), bytes(8)))
     for name in ("train", "test"):
@@ -210,11 +210,8 @@ def test_an_inconsistent_description_is_rejected(run):
         "--pad 0",
         "--rename a=b",
         "--frames 2 --ahead 1",
-        "--read v=id",
         "--read x=class",
-        "--axes v=y,x",
         "--split-names a,b",
-        "--read v=drop",
         "--seed 3",
         "--channels-last",
     ],
@@ -223,6 +220,13 @@ def test_an_option_without_effect_is_reported(run, option):
     write_arrays("a.h5", {"x": np.ones((4, 2))})
     for command in ("index", "shard"):
         assert "no effect" in run(f"{command} a.h5 {option} --out {command}")
+
+
+@pytest.mark.parametrize("option", ["--read v=id", "--axes v=y,x", "--read v=drop"])
+def test_an_option_for_an_absent_array_is_refused(run, option):
+    write_arrays("a.h5", {"x": np.ones((4, 2))})
+    for command in ("index", "shard"):
+        assert "has no array 'v'" in run(f"{command} a.h5 {option} --out {command}", fails=True)
 
 
 def test_a_grid_coordinate_is_no_label(run):

@@ -54,7 +54,7 @@ APPLIED = [  # the resumed run ends with another checkpoint, result or best.h5
             *("base_momentum=0.5", "max_momentum=0.99"),
         )
     ),
-    *("train.epochs=5", "train.micro_batches=1", "train.precision=bfloat16", "train.max_steps=10"),
+    *("train.epochs=5", "train.micro_batches=2", "train.precision=bfloat16", "train.max_steps=10"),
     "train.patience=1 optim.lr=1e-30",
     *("train.steps=18", "optim.warmup_steps=12"),
     *("sync.compression.name=sign", "sync.compression.ratio=0.5 sync.compression.name=topk"),
