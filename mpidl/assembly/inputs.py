@@ -23,7 +23,7 @@ from mpidl.assembly.fields.arrangement import (
     takes_channels_first,
     takes_maps,
 )
-from mpidl.assembly.fields.channels import match_names
+from mpidl.assembly.fields.channels import expand_entry
 from mpidl.assembly.fields.given_scales import KEYS, read_given, scale_targets
 from mpidl.assembly.normalization import may_take_pretrained
 from mpidl.backend import Array, Ops
@@ -269,7 +269,7 @@ def _choose_layout(
         if has_lines or (is_named and "image" not in (layout, takes)):
             return "series"
     matrices = [name for name, field in (features | labels).items() if len(field.shape) == 2]
-    if any(any(match_names(entry, matrices).values()) for entry in config.data.tensors or ()):
+    if any(any(expand_entry(entry, matrices).values()) for entry in config.data.tensors or ()):
         return "series"
     if layout == "image":
         return "image"

@@ -120,13 +120,14 @@ def store_ranges(parts: Parts, seen: int, should_stop: Callable[[], bool]) -> No
     config, training, context = parts.plan.config, parts.data.train, parts.data.context
     if config.privacy.is_on or config.data.custom_splits:
         return
-    if parts.task.spec.task != CUSTOM and parts.model.takes_ids:
+    takes_ids = parts.task.spec.task != CUSTOM and parts.model.takes_ids
+    # Reading a few rows of a large dataset without block checksums would hash each of their shards.
+    readers = readers_of(training)
+    is_costly = any(each.verifies_on_read and not each.manifest.shards[0].index for each in readers)
+    if context.bcast_object(takes_ids or is_costly, bool):  # only a first stage has the inputs
         return
     is_large = len(training) * training.manifest.sample_bytes > config.data.window_size[0]
     is_sampled = seen < SCANNED_SHARE * len(training) and is_large
-    # Reading a few rows of a large dataset without block checksums would hash each of their shards.
-    if any(r.verifies_on_read and not r.manifest.shards[0].index for r in readers_of(training)):
-        return
     fields = list_table_fields(parts.task, training)
     extents = np.full((2, sum(map(count_table_columns, fields))), np.inf)
     problem = ""

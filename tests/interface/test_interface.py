@@ -56,7 +56,7 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
     ("torch/__init__.py", "__all__ = [", "del allreduce\n__all__ = ["): "torch:allreduce: gone",
     ("storage/operation.py", "def load_signer", "def signer"): "Operation: .*'load_signer'",
     ("errors.py", "STOPPED = 75", "STOPPED = 74"): "exit STOPPED",
-    ("environment.py", 'GUARD",\n    "auto"', 'GUARD",\n    "on"'): "env MPIDL_GUARD: is 'on'",
+    ("base/environment.py", 'GUARD",\n    "auto"', 'GUARD",\n    "on"'): "env MPIDL_GUARD: is 'on'",
 }
 
 

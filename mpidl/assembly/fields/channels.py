@@ -86,7 +86,7 @@ def name_target_channels(task: Regression) -> list[str]:
     return names
 
 
-def match_names(entry: str, known: Collection[str]) -> dict[str, list[str]]:
+def expand_entry(entry: str, known: Collection[str]) -> dict[str, list[str]]:
     """Return the names that match each of the names and patterns that + joins in an entry."""
     matches = {}
     for part in [entry] if entry in known else re.split(r"\s+\+\s+", entry):
@@ -103,7 +103,7 @@ def select_named(entry: str, known: Mapping[str, Sequence[T]], setting: str, kin
         ConfigError: A name or pattern matches no `kind`.
     """
     selected: list[T] = []
-    for part, names in match_names(entry, known).items():
+    for part, names in expand_entry(entry, known).items():
         if not names:
             what = f"{setting} names {part!r}, which is no {kind}"
             raise ConfigError(what, setting=setting, remedy=nearest(part, known))

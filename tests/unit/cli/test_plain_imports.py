@@ -25,8 +25,7 @@ OPTIONAL = (
 SETTINGS = {
     "mpidl.parallel",
     "mpidl.parallel.section",
-    "mpidl.train.privacy",
-    "mpidl.config.privacy",
+    *("mpidl.adapter", "mpidl.adapter.verify", "mpidl.adapter.verify.compare"),  # NumPy only
 }
 RUN = """
 [data]

@@ -37,7 +37,7 @@ def test_runs_predictors_and_normalizations(rng, tmp_path):
     run, surrogate = mpidl.load(tmp_path / "run"), mpidl.load_model(tmp_path / "run")
     calls = [
         *(run.predict, run.gradient, surrogate, surrogate.normalization.inputs),
-        lambda rows: run.evaluate(rows, rows[:, 0]),
+        lambda rows: run.evaluate(rows, rows[:, 0] ** 2),
         lambda rows: run.predictor.predict({"features": rows}),
     ]
     cases = [(call, rows) for call in calls for rows in x]
