@@ -114,6 +114,7 @@ class TorchLoss(Loss, PythonState):
     finds_sums = True
     form_note = ""
     form_warning = ""
+    broadcasts_implicitly = False
 
     def __init__(
         self,
@@ -176,6 +177,7 @@ class TorchLoss(Loss, PythonState):
         self.ignored_outputs = trial.ignored_outputs
         self.target_form = trial.target_form
         self.form_note, self.form_warning = trial.form_note, trial.form_warning
+        self.broadcasts_implicitly = trial.broadcasts_implicitly
         self._attributes.restore((), self._stored)  # of an object from the user's file
 
     def export_state(self) -> Export:
@@ -373,6 +375,7 @@ class TorchLoss(Loss, PythonState):
                 raise self._reject_forms(trials)
             self.target_form = chosen.form
             self.form_warning = describe_broadcast(chosen)
+            self.broadcasts_implicitly = chosen.is_implicit
             self.form_note = describe_chosen_form(chosen, trials, forms[0], oriented.shape)
         self._examine(x, stored)
 
@@ -420,6 +423,7 @@ class TorchLoss(Loss, PythonState):
             shape=form.shape_of(self._orient(x, targets)[1].shape),
             value=value,
             broadcasts=broadcasts,
+            is_implicit=watcher.is_implicit,
             idle_pairs=frozenset(watcher.idle_pairs),
             is_mean=not (broadcasts or self.differs_in_parts(x, targets)),
             ignores_targets=equal == value == rotated,

@@ -41,6 +41,8 @@ class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
 
     Attributes:
         broadcasts: The operations that pair each sample's output with the targets of all samples.
+        is_implicit: Whether the operands of such an operation differ in their number of axes, as in
+            the accident (n, 1) - (n,). All pairs on purpose are written as (n, 1) - (1, n).
         idle_pairs: The operations that compare targets with themselves, as `y - y.T` does for (n,).
         has_combined: Whether any operation has combined outputs with targets.
     """
@@ -48,6 +50,7 @@ class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
     def __init__(self, outputs: Tensor, targets: Tensor) -> None:
         super().__init__()
         self.broadcasts: set[int] = set()
+        self.is_implicit = False
         self.idle_pairs: set[int] = set()
         self.has_combined = False
         self._operations = 0
@@ -88,6 +91,7 @@ class BroadcastWatcher(TorchFunctionMode):  # type: ignore[misc]
                 self.has_combined = True
                 if _pairs_all_samples(name, first.shape, second.shape, result):
                     self.broadcasts.add(self._operations)
+                    self.is_implicit |= first.dim() != second.dim()
             elif self._origins[first] == TARGETS and name in COMPARISONS:
                 is_same = first.device == second.device and first.equal(second)
                 if is_same:
@@ -117,6 +121,7 @@ class FormTrial(NamedTuple):
     Attributes:
         shape: The shape of the batch of targets.
         broadcasts: See `BroadcastWatcher`.
+        is_implicit: See `BroadcastWatcher`.
         idle_pairs: See `BroadcastWatcher`.
         is_mean: Whether the loss is a mean over the samples, and does not broadcast.
         ignores_targets: Whether other targets give the same loss.
@@ -126,6 +131,7 @@ class FormTrial(NamedTuple):
     shape: Shape
     value: float
     broadcasts: frozenset[int]
+    is_implicit: bool
     idle_pairs: frozenset[int]
     is_mean: bool
     ignores_targets: bool

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import islice
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -28,8 +29,8 @@ RawBatch = ArrayLike | Array | Mapping[str, ArrayLike | Array]
 MIN_STEPS = 1000  # float32 values within one standard deviation of a label
 
 
-def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
-    """Warn if rounding to float32 would spoil a model's predictions."""
+def find_unresolved_labels(task: Task, model: Model, min_steps: int) -> Iterator[tuple[str, str]]:
+    """Yield each label whose deviation spans fewer than `min_steps` float32 values, with a text."""
     if model.parameters.dtype == np.float64:
         return
     limits = np.finfo(np.float32)
@@ -38,14 +39,16 @@ def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
         for mean, std in zip(linear.mean, linear.std, strict=False):
             step = max(abs(mean) * float(limits.eps) / 2, float(limits.smallest_subnormal))
             is_constant = std == 1 or std < 1e-14 * abs(mean)  # a std of 0 is stored as 1
-            is_coarse = std < MIN_STEPS * step and not is_constant
+            is_coarse = std < min_steps * step and not is_constant
             if is_coarse or abs(mean) + 4 * std > float(limits.max):
-                logger.shared_warning(
-                    f"float32 predictions cannot resolve {field.name!r}, which has the mean "
-                    f"{mean:.9g} and the standard deviation {std:.3g}\n"
-                    f"  what to do: {remedy}; or shift and scale the values"
-                )
-                return
+                text = f"float32 predictions cannot resolve {field.name!r}, which has the mean"
+                yield field.name, f"{text} {mean:.9g} and the standard deviation {std:.3g}"
+
+
+def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
+    """Warn if rounding to float32 may limit the accuracy of a model's predictions."""
+    for _, text in islice(find_unresolved_labels(task, model, MIN_STEPS), 1):
+        logger.shared_warning(f"{text}\n  what to do: {remedy}; or shift and scale the values")
 
 
 def warn_of_amplified_rounding(task: Task) -> None:

@@ -22,7 +22,6 @@ from mpidl.adapter.tracking.factory import move_module
 from mpidl.assembly.build import model_of_layers
 from mpidl.backend import Ops
 from mpidl.base.files.weight_index import list_shards
-from mpidl.comm import launcher
 from mpidl.config import ModelConfig
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.inference.source import ModelOptions, ModelSource
@@ -50,7 +49,7 @@ def load_module(source: ModelSource, options: ModelOptions, config: ModelConfig)
     """Return the module of `net.py:Net` or of a Hugging Face folder, with its weights."""
     follow_threads()
     if source.folder is None:
-        module = _construct(source, config)
+        module = _construct(source, options, config)
     else:
         module = load_pretrained(
             source.folder,
@@ -81,7 +80,7 @@ def wrap_for_evaluation(
     return model
 
 
-def _construct(source: ModelSource, config: ModelConfig) -> Any:
+def _construct(source: ModelSource, options: ModelOptions, config: ModelConfig) -> Any:
     """Construct a user's module with its weights, and the attributes that were exported."""
     weights, saved = source.weights, None
     if weights is not None and weights.suffix == SUFFIX:
@@ -97,16 +96,17 @@ def _construct(source: ModelSource, config: ModelConfig) -> Any:
         stored = set(map(id, module.state_dict(keep_vars=True).values()))
         Attributes(module, stored, PROCESSORS.kind).restore(saved.changes, stored)
     if weights is not None:
-        _load_state(module, weights)
+        given = {argument.partition("=")[0].strip() for argument in options.model_arg}
+        _load_state(module, weights, asdict(config.options).keys() - given)
     return module
 
 
-def _load_state(module: Any, weights: Path) -> None:
+def _load_state(module: Any, weights: Path, defaults: Collection[str]) -> None:
     """Load a `state_dict` one tensor at a time. A tied tensor may be stored under one name."""
     state, aliases = module.state_dict(keep_vars=True), find_aliases(module)
     loaded: set[str] = set()
     others = {}
-    for name, tensor in _read_tensors(weights, module, state.keys()):
+    for name, tensor in _read_tensors(weights, module, state.keys(), defaults):
         target = state[name] if name in aliases and not name.endswith("_extra_state") else None
         if target is not None and not is_lazy(target) and target.shape == tensor.shape:
             target.detach().copy_(tensor)
@@ -125,13 +125,12 @@ def _load_state(module: Any, weights: Path) -> None:
 
 
 def _read_tensors(
-    weights: Path, module: object, wanted: Collection[str]
+    weights: Path, module: object, wanted: Collection[str], defaults: Collection[str]
 ) -> Iterator[tuple[str, Any]]:
     """Yield the tensors of a file, under the `wanted` names if only a prefix differs."""
     for path in list_shards(weights):
         if path.suffix != SUFFIX:  # `locate_model` has checked the user's consent
-            compared = None if launcher.rank() else module  # only one rank warns
-            state = read_state_dict(path, compared, "--model-arg ")
+            state = read_state_dict(path, module, defaults)
             for name, new in match_state_names(state, wanted).items():
                 yield new, state.pop(name)
             continue

@@ -15,7 +15,8 @@ from mpidl.base.files.outages import (
 from mpidl.base.log import print_line
 from mpidl.errors import PlatformError
 
-LINE_SECONDS = 10.0
+LINE_SECONDS = 10.0  # at least, between two lines
+PARTS = 10  # of the work; a log file gets a line for each
 
 
 def find_terminal() -> TextIO | None:
@@ -46,6 +47,9 @@ def write_rate(rate: float) -> str:
 class Progress:
     """A progress display: a tqdm bar on a terminal if tqdm is installed, else periodic lines.
 
+    A log file gets a line after each tenth of the work, and whenever the elapsed time has doubled
+    since the last line. So a job of two days prints about 20 lines, the first after 10 seconds.
+
     Args:
         total: Total number of units.
         unit: Plural name of the unit.
@@ -64,6 +68,7 @@ class Progress:
         self._quiet = quiet
         self._started = time.monotonic()
         self._last = self._started
+        self._done_at_last = initial
         self._note = ""
         self._terminal = None if quiet else find_terminal()
         self._bar = self._make_bar(self._terminal) if self._terminal is not None else None
@@ -90,17 +95,23 @@ class Progress:
             if note:
                 self._bar.set_postfix_str(note, refresh=False)
             self._bar.update(count)
-        elif self._is_line_due():
-            self._last = time.monotonic()
+        elif self.shows(self.done):
             self.say(self._line())
 
-    def _is_line_due(self) -> bool:
-        return not self._quiet and time.monotonic() - self._last >= LINE_SECONDS
-
     @property
-    def shows_next_note(self) -> bool:
-        """Return whether a call of `advance` would display anything now."""
-        return self._bar is not None or self._is_line_due()
+    def has_terminal(self) -> bool:
+        """Whether the display goes to a terminal instead of a log file."""
+        return self._terminal is not None
+
+    def shows(self, done: int) -> bool:
+        """Return whether advancing to `done` units would display anything now."""
+        if self._bar is not None:
+            return True
+        silence = time.monotonic() - self._last
+        if self._quiet or silence < LINE_SECONDS:
+            return False
+        has_doubled = silence >= self._last - self._started
+        return self.has_terminal or has_doubled or PARTS * (done - self._done_at_last) >= self.total
 
     def _line(self) -> str:
         seconds = time.monotonic() - self._started
@@ -113,9 +124,11 @@ class Progress:
         )
 
     def say(self, text: str) -> None:
-        """Print a line of text above the bar."""
+        """Print a line of text above the bar. It postpones the next periodic line."""
         if self._quiet:
             return
+        self._last = time.monotonic()
+        self._done_at_last = self.done
         if self._bar is not None:
             with ignoring_outages():  # a terminal that has hung up returns EIO
                 self._bar.write(text, file=self._terminal)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
-from itertools import islice
+from itertools import combinations, islice
+from math import prod
 from pathlib import Path
 from typing import Any, Literal
 
@@ -28,7 +29,7 @@ from mpidl.data.loading.training import WindowSize, check_window_memory
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.verification import ChecksumPolicy
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, nearest
 from mpidl.fleet.stopping import stops
 from mpidl.torch.shard_dataset import find_channel_axes, read_indices, to_tensors
 
@@ -112,6 +113,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         self._reached: tuple[int, int] | None = None  # by iterating, not by restoring
         self._last_size = 0  # of the last global batch of the epoch in progress
         self._warnings: set[str] = set()
+        self._fields: list[str] = []  # if the program has assigned them
         self.epoch = 0
         self.step = 0
         # The epochs that were at most looked at since `set_epoch`, each with its first step
@@ -128,8 +130,16 @@ class Shards(IterableDataset):  # type: ignore[misc]
 
     @property
     def fields(self) -> list[str]:
-        """Return the field names, in the order of the tensors of a batch."""
-        return list(self._reader.fields)
+        """The field names, in the order of the tensors of a batch. Assign them to choose it."""
+        return list(self._fields or self._reader.fields)
+
+    @fields.setter
+    def fields(self, names: Sequence[str]) -> None:
+        for name in names:
+            if name not in self._reader.fields:
+                remedy = nearest(name, self._reader.fields)
+                raise ConfigError(f"has no field {name!r}", where=WHERE, column=name, remedy=remedy)
+        self._fields = list(names)
 
     @property
     def sampler(self) -> Shards:
@@ -148,7 +158,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
                         position = (self.epoch, self.step)
                         self._reached = position
                         yield tuple(
-                            to_tensors(a, self._channels.get(n, ())) for n, a in arrays.items()
+                            to_tensors(arrays[n], self._channels.get(n, ())) for n in self.fields
                         )
                         self._unused.pop(position[0], None)  # a look does not ask for more
                         self._has_undone_look = False
@@ -191,7 +201,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
                 where=WHERE,
                 remedy="set num_workers=0, since it prefetches in threads; or use ShardDataset",
             )
-        self._warn_of_order()
+        if not self._fields:
+            self._check_order()
         self._iterations += 1
         self._end_finished_epoch()
         is_abandoned = self._reached == (self.epoch, self.step) and self.step < len(self)
@@ -208,11 +219,19 @@ class Shards(IterableDataset):  # type: ignore[misc]
         self.step = self._unused[self.epoch]
         self._has_undone_look = True
 
-    def _warn_of_order(self) -> None:
-        roles = [field.role for field in self._reader.fields.values()]
-        if "label" in roles and "feature" in roles[roles.index("label") :]:
-            order = ", ".join(f"{name!r} ({f.role})" for name, f in self._reader.fields.items())
-            self._warn_once(f"a batch has a label before a feature: its tensors are {order}")
+    def _check_order(self) -> None:
+        """Raise if `for x, y in shards` could exchange a feature and a label without failing."""
+        stored = self._reader.fields
+        for (label, first), (feature, second) in combinations(stored.items(), 2):
+            is_alike = (first.dtype, prod(first.shape)) == (second.dtype, prod(second.shape))
+            if is_alike and (first.role, second.role) == ("label", "feature"):
+                by_role = sorted(stored, key=lambda name: stored[name].role != "feature")
+                raise ConfigError(
+                    f"a batch has the label {label!r} before the feature {feature!r}",
+                    where=WHERE,
+                    remedy=f"choose the order of its tensors, as in shards.fields = {by_role}",
+                    agreed=True,
+                )
 
     def _ranks(self) -> tuple[int, int]:
         """Return this rank and the rank count. A trainer may have created its process group."""

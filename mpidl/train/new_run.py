@@ -5,11 +5,17 @@ A resumed run is not checked, because it keeps the choices with which it began.
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from mpidl.assembly.history.splits import reject_new_split
 from mpidl.assembly.matching import check_volume
 from mpidl.assembly.prediction import check_pairing
+from mpidl.assembly.units import find_unresolved_labels
 from mpidl.base.messages import list_names
+from mpidl.checkpoint import SUFFIX
+from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.config import Config
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.errors import ConfigError, DataError
 from mpidl.nn.frozen import TORCH
@@ -30,11 +36,22 @@ def check_new_run(parts: Parts) -> None:
     with parts.data.context.fail_together("checking the settings"):
         _check_probabilities(parts)
         _check_module(parts)
+        _check_resolution(parts)
         if not config.data.trust_held_out:
             _check_held_out(parts)
         check_pairing(parts.task, config.task.prediction)
         if parts.custom_loss is not None:
+            _check_broadcast(parts)
             check_coupled_loss(config, parts.custom_loss, parts.step)
+
+
+def check_split_of_weights(config: Config) -> None:
+    """Reject held-out data that the run of `model.weights` was trained on. On one rank."""
+    path = Path(config.model.weights or "")
+    if path.suffix == SUFFIX:
+        with open_checkpoint(path) as file:
+            meta = read_meta(file, path)
+        reject_new_split(meta, path, config.data)
 
 
 def check_directions(parts: Parts) -> None:
@@ -72,6 +89,27 @@ def _check_probabilities(parts: Parts) -> None:
                 setting="model.name",
                 remedy="remove the final softmax or sigmoid",
             )
+
+
+def _check_resolution(parts: Parts) -> None:
+    """Reject float32 if its rounding alone would cost 3 % of the deviation of float64 labels."""
+    stored = parts.data.train.manifest.fields
+    for name, text in find_unresolved_labels(parts.task, parts.model, min_steps=10):
+        if name in stored and stored[name].dtype == "float64":
+            remedy = 'set train.precision = "float64", or shift and scale the values'
+            raise ConfigError(text, setting="train.precision", remedy=remedy)
+
+
+def _check_broadcast(parts: Parts) -> None:
+    if getattr(parts.custom_loss, "broadcasts_implicitly", False):
+        raise ConfigError(
+            "the loss broadcasts, as in (n, 1) - (n,), so it would compare each output with all "
+            "targets of its batch",
+            where=parts.plan.config.loss.name,
+            setting="loss.name",
+            remedy="give both the same shape, as in outputs - targets.view_as(outputs); for all "
+            "pairs, write outputs.view(-1, 1) - targets.view(1, -1)",
+        )
 
 
 def _check_module(parts: Parts) -> None:

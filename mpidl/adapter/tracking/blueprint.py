@@ -415,8 +415,8 @@ class ModuleBlueprint:
         """Raise `ConfigError` if the module would train another function than in plain PyTorch."""
         if self._aliases:
             raise ConfigError(
-                f"{list_names(self._aliases)} share memory with another parameter in __init__, "
-                "but would be trained separately",
+                f"{list_names(self._aliases)} share memory with a parameter in __init__, but "
+                "would not follow it in training",
                 where=self.title,
                 setting="model.name",
                 remedy="assign the same Parameter object to tie weights, take views in forward, or "

@@ -206,7 +206,7 @@ def overlapping_tensors(module: Any) -> list[str]:
 
 
 def find_aliased_parameters(module: Module) -> list[str]:
-    """Return the trainable parameters that begin in the memory of an earlier one."""
+    """Return the parameters and buffers that lie in the memory of another trainable parameter."""
     first_names: dict[tuple[int, int], str] = {}
     aliases = []
     for name, tensor in module.named_parameters():
@@ -214,7 +214,9 @@ def find_aliased_parameters(module: Module) -> list[str]:
             place = private.storage_id(tensor), int(tensor.storage_offset())
             if first_names.setdefault(place, name) != name:
                 aliases.append(name)
-    return aliases
+    trained = {storage for storage, _ in first_names}
+    buffers = (pair for pair in module.named_buffers() if _has_memory(pair[1]))
+    return aliases + [name for name, buffer in buffers if private.storage_id(buffer) in trained]
 
 
 def _has_memory(tensor: Any) -> bool:

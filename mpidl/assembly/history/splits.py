@@ -11,10 +11,11 @@ from mpidl.assembly.history.copies import estimate_copies
 from mpidl.base.log import logger
 from mpidl.checkpoint import Meta, read_input_spec
 from mpidl.checkpoint.settings import stored_settings
+from mpidl.config import DataConfig
 from mpidl.data.admission import manifest_digest
 from mpidl.data.schema.manifest import NAME, load_manifest
 from mpidl.data.storage.described.origins_file import load_origins
-from mpidl.errors import MpidlError
+from mpidl.errors import ConfigError, MpidlError
 from mpidl.storage import is_sealed
 
 LIKE = "keep the original split, and shard only the new rows: mpidl shard NEW --like TRAINING_SET"
@@ -42,14 +43,31 @@ def _list_training(data: Mapping[str, str | list[str]]) -> list[str]:
 
 def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> None:
     """Warn if a checkpoint may have been trained on samples of these datasets. On one rank."""
+    if finding := _find_new_split(meta, checkpoint, held_out):
+        logger.warning(f"{finding}, so its scores may be too good\n  what to do: {LIKE}")
+
+
+def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
+    """Raise `ConfigError` if a run would be scored on samples that its checkpoint has seen."""
+    if data.trust_held_out:
+        return
+    if finding := _find_new_split(meta, checkpoint, data.held_out.values()):
+        raise ConfigError(
+            f"{finding}, so its scores may be too good",
+            setting="data.trust_held_out",
+            remedy=f"{LIKE}; or set data.trust_held_out = true to use it anyway",
+        )
+
+
+def _find_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> str:
     known = {digest for origin in meta.origins for digest in origin.data.values()}
     for folder in map(Path, held_out):
         with suppress(MpidlError, OSError):
             if not (known and (folder / NAME).is_file()) or manifest_digest(folder) in known:
                 continue
             if finding := _compare_with_training(meta, checkpoint, folder, known):
-                logger.warning(f"{finding}, so its scores may be too good\n  what to do: {LIKE}")
-                return
+                return finding
+    return ""
 
 
 def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: set[str]) -> str:

@@ -1,4 +1,4 @@
-"""Warns if the samples of a stored dataset are too sorted for a shuffle of blocks to mix them."""
+"""Finds out whether the samples of a stored dataset are too sorted for a shuffle of blocks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import read_label_range
@@ -18,11 +17,11 @@ from mpidl.data.storage.reader import Reader
 PROBED_LANES = 64  # one block of each is measured
 PROBED_SAMPLES = 32  # of a block
 MIN_PAIRS = 48  # with fewer pairs, a random order could look sorted
-SORTED = 0.5  # clustering above which the warning is given
+SORTED = 0.5  # clustering above which the samples count as sorted
 
 
-def warn_if_sorted(reader: Reader | Mixture, sampler: LaneSampler, context: Context) -> None:
-    """Measure the labels of some blocks, and warn if the batches will be poorly mixed. Collective.
+def find_sorting_label(reader: Reader | Mixture, sampler: LaneSampler, context: Context) -> str:
+    """Return the label in which the batches would be poorly mixed, or "". Collective.
 
     That can happen in two cases. A window of a large dataset holds one block for each lane, so its
     batches all have the same labels. And the samples of a class that fits into one block never
@@ -31,11 +30,11 @@ def warn_if_sorted(reader: Reader | Mixture, sampler: LaneSampler, context: Cont
     names = [name for name, field in reader.fields.items() if field.role == "label"]
     names = [name for name in names if not reader.fields[name].shape]
     if not (names and reader.manifest.shards and sampler.layouts):
-        return
+        return ""
     label, field = names[0], reader.fields[names[0]]
     block = sampler.window or sampler.layouts[0].block_length
     if sampler.window is None and 2 * block * (field.classes or 0) < len(reader):
-        return
+        return ""
     readers = reader.readers if isinstance(reader, Mixture) else (reader,)
     lanes = np.arange(sampler.lanes.start, min(sampler.lanes.stop, PROBED_LANES))
     local = {}
@@ -49,17 +48,7 @@ def warn_if_sorted(reader: Reader | Mixture, sampler: LaneSampler, context: Cont
     # Keyed by position, because model-parallel ranks read the same blocks
     blocks = ChainMap(*context.allgather_object(local, dict[int, np.ndarray]))
     clustering = measure_clustering([*blocks.values()], is_categorical=field.classes is not None)
-    if clustering > SORTED:
-        effect = "samples of one class rarely share a batch"
-        if sampler.window is not None:
-            effect = f"the batches of {block:,} consecutive steps have nearly the same labels"
-        text = (
-            f"the training set is sorted by {label!r} (correlation of nearby samples: "
-            f"{clustering:.2f}), and is shuffled in blocks of {block:,} samples, so {effect}. To "
-            "mix it, repeat its 'mpidl shard' command with --shuffle --overwrite, or train with "
-            "--set data.order=uniform, with which ranks read from the whole dataset"
-        )
-        logger.routed_warning(text)
+    return label if clustering > SORTED else ""
 
 
 def measure_clustering(blocks: list[NDArray[np.float64]], *, is_categorical: bool) -> float:

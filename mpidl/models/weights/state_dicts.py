@@ -51,15 +51,18 @@ def require_pickle_consent(path: Path | str, *, allow_pickle: bool) -> None:
         raise SecurityError(what, file=path, setting=ALLOW_PICKLE, remedy=remedy)
 
 
-def read_state_dict(path: Path, module: object = None, option: str = "model.") -> dict[str, Tensor]:
+def read_state_dict(
+    path: Path, module: object = None, defaults: Collection[str] | None = None
+) -> dict[str, Tensor]:
     """Read a state dict with PyTorch's restricted unpickler. The caller checks the consent.
 
     Args:
         module: Is compared with the hyperparameters of a Lightning checkpoint.
-        option: What precedes KEY=VALUE to set an argument of that module.
+        defaults: For inference, the arguments of that module which the user has not set.
 
     Raises:
-        ConfigError: The file cannot be read, or has no single state dict.
+        ConfigError: The file cannot be read, has no single state dict, or has another value for
+            one of `defaults`.
     """
     torch = load_extra("torch", "reading pickled weights")
     try:
@@ -67,11 +70,7 @@ def read_state_dict(path: Path, module: object = None, option: str = "model.") -
             content = torch.load(plain, map_location="cpu", weights_only=True)
         state = _choose_state_dict(content, path)
         if changed := _list_changed_arguments(content.get("hyper_parameters"), module):
-            options = " ".join(option + shlex.quote(argument) for argument in changed)
-            logger.warning(
-                f"{path} was saved with other hyperparameters than the module has, so its "
-                f"outputs may differ\n  what to do: unless that is intended, set {options}"
-            )
+            _report_changed_arguments(path, changed, defaults)
         return {str(name): torch.as_tensor(value) for name, value in state.items()}
     except (MpidlError, MemoryError):
         raise
@@ -83,6 +82,19 @@ def read_state_dict(path: Path, module: object = None, option: str = "model.") -
             remedy = f"if you trust its author, {_RESAVE}"
         what = f"cannot load the pickled weights: {cause}"
         raise ConfigError(what, file=path, remedy=remedy) from error
+
+
+def _report_changed_arguments(
+    path: Path, changed: list[str], defaults: Collection[str] | None
+) -> None:
+    what = "was saved with other hyperparameters than the module has, so its outputs may differ"
+    if defaults is None:  # training adapts the weights, and usually has another learning rate
+        options = " ".join(f"model.{shlex.quote(argument)}" for argument in changed)
+        logger.warning(f"{path} {what}\n  what to do: unless that is intended, set {options}")
+    elif unset := [argument for argument in changed if argument.partition("=")[0] in defaults]:
+        options = " ".join(f"--model-arg {shlex.quote(argument)}" for argument in unset)
+        remedy = f"set the saved values, or the ones that you want: {options}"
+        raise ConfigError(what, file=path, option="--model-arg", remedy=remedy)
 
 
 def _list_changed_arguments(saved: object, module: object) -> list[str]:

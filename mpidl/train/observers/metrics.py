@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from mpidl.train.privacy.steps import PrivateSteps
 
 METRICS = "metrics.jsonl"
+LOGGED_EVALUATIONS = 20  # a run with more prints only some of them to a log file
 
 
 class MetricsObserver(Observer):
@@ -120,12 +121,14 @@ class ProgressObserver(Observer):
 
     def __init__(self) -> None:
         self._bar: Progress | None = None
+        self._seen_at_line = -math.inf  # samples, at the last evaluation that was printed
+        self._withheld = ""  # the line of the latest evaluation, if it was not printed
 
     def run_started(self, start: RunStart) -> None:
         self._bar = Progress(start.total_samples, "samples", initial=start.seen)
 
     def step_finished(self, record: StepRecord) -> None:
-        if self._bar is not None and self._bar.shows_next_note:
+        if self._bar is not None and self._bar.shows(record.totals.seen):
             note = f"epoch {record.epoch + 1}/{record.epochs} loss {format_loss(record.loss)}"
             terms = (f"{key} {format_metric(key, value)}" for key, value in record.metrics.items())
             # An asynchronous rank takes more or fewer steps than the run.
@@ -139,9 +142,28 @@ class ProgressObserver(Observer):
     def evaluated(self, record: EvaluationRecord) -> None:
         epoch = f"epoch {record.epoch}/{record.epochs}"
         epoch += f", step {record.step}" if record.mid_epoch else ""
-        self._say(f"{epoch}: validation {record.result.describe()}")
+        self._withheld = f"{epoch}: validation {record.result.describe()}"
+        if (bar := self._bar) is None:
+            return
+        seen = record.totals.seen
+        has_advanced = (LOGGED_EVALUATIONS + 1) * (seen - self._seen_at_line) > bar.total
+        if bar.has_terminal or has_advanced or seen >= bar.total:
+            self._seen_at_line = seen
+            if not bar.has_terminal:
+                bar.done = seen  # the steps advance it only when it shows them
+            self._say_withheld()
+
+    def run_finished(self, result: RunResult) -> None:
+        """Print the last evaluation, as after early stopping."""
+        self._say_withheld()
+
+    def _say_withheld(self) -> None:
+        if self._withheld:
+            self._say(self._withheld)
+            self._withheld = ""
 
     def stopping(self, step: int) -> None:
+        self._say_withheld()
         self._say(f"asked to stop by a signal: saving at step {step}")
 
     def _say(self, text: str) -> None:

@@ -41,7 +41,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.features import RunFeatures
 from mpidl.config.load import WRITER
-from mpidl.data.loading.label_mix import warn_if_sorted
+from mpidl.data.loading.label_mix import find_sorting_label
 from mpidl.data.loading.sampler import Order
 from mpidl.data.loading.training import WindowSize, check_window_memory, has_grown
 from mpidl.errors import (
@@ -205,12 +205,31 @@ class Saver:
                 if frames is not None and frames.saves_reading(reader, np.zeros(1, np.int64)):
                     size = frames.count_bytes(reader)
                 check_window_memory(feed.sampler, size, self.context.local_size)
-        if self.private is None:  # nothing may be reported about private labels
-            warn_if_sorted(self._parts.data.train, self._parts.feed.sampler, self.context)
+        # Nothing may depend on private labels.
+        if self.private is None and self._given_data.order == "auto":
+            self._check_mixing()
         self.files.frozen.start()
         self._constants.start(again=True)
         self._begin_run(partial(prepare_folder, self.output, overwrite))
         self._save_external()
+
+    def _check_mixing(self) -> None:
+        """Raise if a shuffle of blocks would leave the batches sorted by label. Collective."""
+        sampler = self._parts.feed.sampler
+        if not (label := find_sorting_label(self._parts.data.train, sampler, self.context)):
+            return
+        what = f"the training set is sorted by {label!r}"
+        if sampler.window is not None:
+            raise ConfigError(
+                f"{what}, so the batches of {sampler.window:,} consecutive steps would have nearly "
+                "the same labels",
+                setting="data.order",
+                remedy="repeat its 'mpidl shard' command with --shuffle --overwrite; or set "
+                'data.order = "uniform", which reads more slowly, or "blocks" to accept this',
+                agreed=True,
+            )
+        effect = "samples of one class rarely share a batch"
+        logger.routed_warning(f'{what}, so {effect}; data.order = "uniform" mixes them')
 
     def _save_external(self) -> None:
         """Write the external parameters before the first step: snapshots only refer to them."""

@@ -55,13 +55,18 @@ def test_from_login_to_results(
     *, terminal, look, looked, index, indexed, trial, tried, doctor, examined, submit, submitted,
     jobs, status, warn, log, predict, predicted,
 ):  # fmt: skip
-    terminal.assert_shown(looked, terminal.run(look))
+    def run(block):
+        output = terminal.run(block)
+        assert "warning:" not in output
+        return output
+
+    terminal.assert_shown(looked, run(look))
     terminal.folder = folder = terminal.folder / "flow"
-    terminal.assert_shown(indexed, terminal.run(index))
-    terminal.assert_shown(tried, terminal.run(trial))
+    terminal.assert_shown(indexed, run(index))
+    terminal.assert_shown(tried, run(trial))
     terminal.assert_shown(examined, terminal.run(doctor))
 
-    output = terminal.run(submit)
+    output = run(submit)
     terminal.assert_shown(submitted, output)
     job = re.search(r"submitted: job (\d+)", output)[1]
     until((folder / "paused").exists, "the job trains")
@@ -70,10 +75,11 @@ def test_from_login_to_results(
     wait_until_dequeued(terminal.env, job)
     terminal.assert_shown(log, (folder / f"run-{job}.out").read_text(), *MOMENTS)
     assert "done" in terminal.run(jobs)
-    terminal.run("mpirun -n 2 mpidl train run.toml --set train.output=runs/whole")
+    whole = run("mpirun -n 2 mpidl train run.toml --set train.output=runs/whole")
+    assert len(re.findall(r"epoch \d+/", whole)) <= 30
     assert np.array_equal(final_weights(folder / "runs/flow"), final_weights(folder / "runs/whole"))
 
-    terminal.assert_shown(predicted, terminal.run(predict))
+    terminal.assert_shown(predicted, run(predict))
     with h5py.File(folder / "forecast.h5") as forecast, h5py.File(folder / "raw/test.h5") as source:
         truth = source["vorticity"][:][forecast["source_row"][:], forecast["source_step"][:] + 2]
         assert (forecast["value"][:] - truth).std() < 0.3 * truth.std()

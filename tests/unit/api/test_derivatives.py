@@ -93,5 +93,12 @@ def test_float64_resolves_any_labels(offset, scale, rng, capsys):
     y = offset + scale * x[:, 0]
     np.testing.assert_allclose((fit(x, y).predict(x) - offset) / scale, expected, atol=1e-4)
     assert "cannot resolve" not in capsys.readouterr().err
-    fit(x, y, precision="float32")
+    with pytest.raises(mpidl.errors.ConfigError, match="cannot resolve") as raised:
+        fit(x, y, precision="float32")
+    assert raised.value.setting == "train.precision"
+
+
+def test_labels_that_float32_rounds_slightly_get_a_warning(rng, capsys):
+    x = rng.normal(size=(32, 2))
+    fit(x, 10 * x[:, 0] - 1e6, precision="float32")
     assert "cannot resolve" in capsys.readouterr().err

@@ -245,6 +245,7 @@ def test_saved_layers_give_their_own_probabilities(log):
     ("member", "forward", "setting"),
     [
         ("b.weight = torch.nn.Parameter(self.a.weight.data)", "z + w", "model.name"),
+        ("register_buffer('tied', self.a.bias.detach())", "z + self.tied", "model.name"),
         (
             "register_buffer('top', torch.zeros(()))",
             "z / self.top.clamp_(min=x.max()).clone()",

@@ -50,14 +50,16 @@ def run(tmp_path, monkeypatch, capsys):
         ("independent.csv", 1, 0, "other", False),
     ],
 )
-def test_a_new_split_gets_a_warning(run, file, seed, first, folder, warns):
+def test_a_new_split_stops_training(run, file, seed, first, folder, warns):
     write_rows(file, seed, first)
     run(f"shard {file} {SPLIT} --shards 3 --out {folder}")
     assert ("--like" in run(f"evaluate runs/a {folder}/test")) == warns
     data = f"--set data.train={folder}/train --set data.validation={folder}/test"
-    output = run(f"train run.toml {data} --set model.weights=runs/a --set train.output=runs/b")
-    assert output.count("--like") == warns
+    tune = f"train run.toml {data} --set model.weights=runs/a --set train.output=runs/b"
+    assert run(tune, fails=warns).count("--like") == warns
     if warns:
+        assert not Path("runs/b/config.json").exists()
+        run(f"{tune} --set data.trust_held_out=true")
         assert "--like" in run(f"train run.toml {data} --resume", fails=True)
         assert "validation set" in run("runs")
 

@@ -75,8 +75,12 @@ def test_other_hyperparameters_of_a_lightning_checkpoint(capsys, activation):
     x = np.random.default_rng(0).normal(size=(24, 3)).astype("f4")
     shard_arrays({"x": x, "y": x[:, 0]}, 16)
     train(model={"name": "net.py:Net", "weights": "last.ckpt", "allow_pickle": True})
-    command("predict net.py:Net data/train --weights last.ckpt --allow-pickle --out p.csv")
-    lines = capsys.readouterr().err.splitlines()
-    remedies = [line.partition(", set ")[2] for line in lines if "intended" in line]
-    expected = ["model.activation=tanh", "--model-arg activation=tanh"]
-    assert remedies == (expected if activation == "tanh" else [])
+    assert ("set model.activation=tanh" in capsys.readouterr().err) == (activation == "tanh")
+    weights = "--weights last.ckpt --allow-pickle"
+    predict = f"predict net.py:Net data/train {weights} --overwrite --out p.csv"
+    assert bool(main(predict.split())) == (activation == "tanh")
+    if activation == "tanh":
+        assert "--model-arg activation=tanh" in capsys.readouterr().err
+        assert not Path("p.csv").exists()
+        command(f"{predict} --model-arg activation=tanh")
+        command(f"{predict} --model-arg activation=relu")

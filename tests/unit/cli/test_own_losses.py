@@ -118,8 +118,15 @@ def test_a_loss_that_needs_an_axis_gets_it(train, loss, why):
     assert torch.equal(call_plainly(), result)
 
 
-def test_a_broadcast_that_no_shape_avoids_is_reported(train, command):
-    loss = BROADCASTING.replace("y)", "y.view(-1, 1))")
+@pytest.mark.parametrize("pair", ["o.squeeze(1) - y.view(-1, 1)", "o - y.flatten()"])
+def test_an_accidental_broadcast_that_no_shape_avoids_is_rejected(train, pair):
+    text = train("self.a(x)", f"({pair}).square().mean()", fails=True)
+    assert "view_as" in text and not Path("run/checkpoints").exists()
+    assert "warning: net" not in train("self.a(x)", "(o - y.view_as(o)).square().mean()")
+
+
+def test_all_pairs_on_purpose_are_reported(train, command):
+    loss = "(o.view(-1, 1) - y.view(1, -1)).square().mean()"
     text = train("self.a(x)", loss, "time", "--set train.micro_batches=2")
     assert "no other shape avoids that" in text and "one rank" not in text
     assert "no other shape avoids that" in command(CHECK)

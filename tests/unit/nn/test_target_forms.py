@@ -122,6 +122,7 @@ def test_a_loss_that_broadcasts_on_purpose_keeps_its_meaning(name, stored):
     reference = define(source, f"o; y = y.reshape(-1, *{meant})")
     assert_same_gradient(loss, reference, *draw(7, (width,), stored))
     assert bool(loss.form_warning) == (name in ("all pairs", "contrastive"))
+    assert not (name == "all pairs" and loss.broadcasts_implicitly)
 
 
 def test_frames_lose_their_channel_axis_only_to_avoid_a_broadcast():

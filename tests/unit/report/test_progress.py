@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import TextIO
 
 import pytest
 
 from mpidl.report import progress as module
 from mpidl.report.progress import Progress, write_rate
+from mpidl.train.observers.metrics import ProgressObserver
 
 
 @pytest.fixture
@@ -88,3 +90,37 @@ def test_lines_on_a_terminal_without_tqdm(
 
 def test_rates_that_are_small_keep_their_digits() -> None:
     assert [write_rate(rate) for rate in (8235.4, 12.6, 0.4321, 0)] == ["8,235", "13", "0.43", "0"]
+
+
+@pytest.mark.parametrize("hours", [0.01, 1, 48])
+@pytest.mark.parametrize("evaluations", [0, 1, 9, 20, 21, 100, 2000])
+@pytest.mark.parametrize("planned", [2000, 200_000])  # the latter run ends early
+def test_a_log_file_gets_few_lines_but_shows_that_a_run_is_alive(
+    monkeypatch, capsys, hours, evaluations, planned
+) -> None:
+    now = 0.0
+    monkeypatch.setattr(module, "find_terminal", lambda: None)
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now))
+    observer = ProgressObserver()
+    observer.run_started(SimpleNamespace(total_samples=planned, seen=0))
+    record = SimpleNamespace(epoch=0, epochs=evaluations, loss=1.0, metrics={}, mid_epoch=False)
+    record.result = SimpleNamespace(describe=lambda: "loss 1")
+    lines, last = [], 0.0
+    for step in range(1, 2001):
+        now = step * hours * 1.8
+        record.totals = SimpleNamespace(seen=step)
+        observer.step_finished(record)
+        if step * evaluations // 2000 > record.epoch:
+            record.epoch += 1
+            observer.evaluated(record)
+        if text := capsys.readouterr().err:
+            lines += text.splitlines()
+            last = now
+        assert now - last <= max(10, min(last, hours * 1.8 * planned / 10))
+    observer.run_finished(None)
+    lines += capsys.readouterr().err.splitlines()
+    assert len(lines) <= 31
+    epochs = [line.partition("/")[0] for line in lines if "validation" in line]
+    assert epochs[-1:] == [f"epoch {evaluations}"] * bool(evaluations)
+    if evaluations <= 20 and planned == 2000:
+        assert len(epochs) == evaluations

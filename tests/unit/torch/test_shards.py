@@ -5,7 +5,7 @@ from itertools import islice
 import numpy as np
 import pytest
 
-from mpidl.data import LaneSampler, Reader
+from mpidl.data import LaneSampler, Reader, ShardWriter
 from mpidl.errors import ConfigError
 from tests.support.jobs.small_run import write
 
@@ -190,3 +190,16 @@ def test_a_loop_may_keep_and_change_its_batches(data, shuffle, window_bytes):
         assert sorted(flat(labels(kept))) == list(range(61))
         for (label,) in kept:
             label.zero_()
+
+
+def test_a_label_that_could_be_taken_for_the_feature_needs_an_order(tmp_path):
+    x = np.arange(24, dtype="f4").reshape(12, 2)
+    with ShardWriter(tmp_path / "data") as writer:
+        writer.append(y=-x, x=x)
+    shards = Shards(tmp_path / "data", 12, shuffle=False)
+    with pytest.raises(ConfigError, match=r"shards.fields = \['x', 'y'\]"):
+        next(iter(shards))
+    with pytest.raises(ConfigError, match="no field"):
+        shards.fields = ["z"]
+    shards.fields = ["x", "y"]
+    np.testing.assert_array_equal(next(iter(shards)), [x, -x])

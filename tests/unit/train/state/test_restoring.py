@@ -406,14 +406,18 @@ def test_checkpoints_of_other_releases_kernels_and_optimizers():
                 check(datasets ^ {differing})
 
 
-def test_a_resume_reports_other_cpu_kernels_and_leaked_samples(monkeypatch, capsys):
+def test_a_resume_reports_other_cpu_kernels_and_leaked_samples(monkeypatch):
     write_data("leaked", 0, compression="gzip")
-    for step, level, validation in [(8, 3, "validation"), (9, 4, "leaked")]:
+    trusted = "leaked data.trust_held_out=true"
+    for step, level, validation in [(8, 3, "validation"), (9, 4, trusted)]:
         monkeypatch.setattr(
             NumpyOps, "describe", lambda _, n=level: f"C kernels, level x86-64-v{n}"
         )
+        if validation == trusted:
+            leak = raises(ConfigError, "too good", setting="data.trust_held_out")
+            with leak, prepared("train.max_steps=9 data.validation=leaked"):
+                pass
         with prepared(f"train.max_steps={step} data.validation={validation}") as trainer:
-            assert ("too good" in capsys.readouterr().err) == (validation == "leaked")
             trainer.run()
     assert "was x86-64-v3" in trainer.said
     with prepared("train.max_steps=10 data.validation=leaked") as trainer:
