@@ -153,8 +153,11 @@ def _join(graph: OnnxGraph, how: str, parts: Sequence[Value]) -> str:
     if how.endswith("attention"):
         tokens, _, size = parts[0].shape
         return attend(graph, names, tokens, size, causal=how.startswith("causal"))
-    result = names[0]
-    for name in names[1:]:
+    rank = max(len(part.shape) for part in parts)  # broadcasting must keep the batch axis first
+    result, *others = (
+        graph.as_samples(part, (1,) * (rank - len(part.shape)) + part.shape).name for part in parts
+    )
+    for name in others:
         result = graph.node(
             {"add": "Add", "matmul": "MatMul", "multiply": "Mul"}[how], [result, name]
         )

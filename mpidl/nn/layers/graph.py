@@ -56,6 +56,12 @@ def _broadcast(shapes: Sequence[Shape]) -> Shape:
     return tuple(map(int, np.broadcast_shapes(*shapes)))
 
 
+def _align(parts: Sequence[Array]) -> list[Array]:
+    """Give all parts the same number of axes, so that broadcasting keeps the batch axis first."""
+    rank = max(part.ndim for part in parts)
+    return [part.reshape(len(part), *[1] * (rank - part.ndim), *part.shape[1:]) for part in parts]
+
+
 def _sum_to(space: Space, gradient: Array, shape: Shape, index: int) -> Array:
     """Sum `gradient` down to `shape`, the shape that input `index` had before broadcasting."""
     if gradient.shape == shape:
@@ -79,6 +85,7 @@ def _sum_to(space: Space, gradient: Array, shape: Shape, index: int) -> Array:
 
 
 def _add(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
+    parts = _align(parts)
     shape = _broadcast([part.shape for part in parts])
     y = space.get("y", shape, parts[0].dtype)
     space.ops.add(parts[0], parts[1], y, relu=False)
@@ -101,7 +108,7 @@ def _add(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
 
 
 def _multiply(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
-    left, right = parts
+    left, right = _align(parts)
     shape, xp = _broadcast([left.shape, right.shape]), space.ops.xp
     y = space.get("y", shape, left.dtype)
     xp.multiply(left, right, out=y)

@@ -76,6 +76,18 @@ JOINED: dict[str, tuple[Callable[[], Layer | list[Layer]], tuple[int, ...]]] = {
         ),
         (4, 3),
     ),
+    "fewer axes": (
+        lambda: LayerGraph(
+            [
+                Node([Constant((3,))]),
+                Node([Dense(3)], (0, 1), "multiply"),
+                Node([Reshape(12), Dense(3)]),
+                Node([], (2, 3), "multiply"),
+                Node([Dense(2)], (3, 4, 1), "add"),
+            ]
+        ),
+        (4, 3),
+    ),
     "products": (
         lambda: LayerGraph(
             [
