@@ -36,6 +36,7 @@ class Inputs(msgspec.Struct):
 
     features: tuple[Field, ...] = ()
     target: Target = msgspec.field(default_factory=Target)
+    transforms: dict[str, Any] = {}
     apart: bool = False
 
 
@@ -54,6 +55,9 @@ def migrate(tree: Tree) -> Tree:
     config = settings_14.migrate(old.config)
     if settings_14.is_run(config):
         config["data"] = _infer_data_settings(config["data"], old.inputs)
+    if old.inputs.transforms.get("log"):
+        transforms = {**old.inputs.transforms, "pools_linear_targets": True}
+        tree = {**tree, "inputs": {**tree["inputs"], "transforms": transforms}}
     tree = grids_14.add_by_position(reading_plans.mark_checkpoint(tree))
     return grids_14.add_tile_margin({**_infer_facts(old), **tree, "version": 15, "config": config})
 

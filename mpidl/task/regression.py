@@ -281,7 +281,8 @@ class Regression(Task):
         if len(fields) == self.channels:
             names = [field.name for field in fields]
         # A metric in decades must not include the targets that are linear.
-        pooled = self._target_log.is_log if self._target_log else None
+        log = None if self.spec.fitted.pools_linear_targets else self._target_log
+        pooled = log.is_log if log else None
         errors = RegressionErrors(
             self.channels, center, names, pooled=pooled, are_comparable=self._are_comparable()
         )

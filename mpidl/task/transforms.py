@@ -100,6 +100,8 @@ class InputTransforms(msgspec.Struct, frozen=True):
         settings: The values of the settings that have requested them, by dotted name.
         log: The fields that `data.log` applies to, by name. It precedes `table` and `skip`.
         log_request: The result of `read_log_request`, if `data.log` has names.
+        pools_linear_targets: Whether `log_rmse` and its kin include the linear targets. Only a
+            migration sets it, so that a run's scores stay comparable with those it has stored.
     """
 
     settings: dict[str, int] = {}
@@ -107,6 +109,7 @@ class InputTransforms(msgspec.Struct, frozen=True):
     skip: SkipSpec | None = None
     log: dict[str, FittedLog] | UnsetType = UNSET
     log_request: dict[str, float] | UnsetType = UNSET
+    pools_linear_targets: bool | UnsetType = UNSET
 
     def follows_log_request(self, request: Mapping[str, float] | UnsetType) -> bool:
         """Return whether `data.log` had these names. A request without names accepts any."""

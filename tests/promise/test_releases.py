@@ -198,6 +198,8 @@ def choose_tolerance(title, key):
     "0.11.0: epochs: on 2 ranks",
     "0.12.0: writer: finish unfinished on 1 rank(s)",
     "0.12.0: loops: on 2 ranks",
+    "0.13.0: log: evaluate",
+    "0.13.0: log: resume the automatic choice",
     "0.13.0: models: load and differentiate by name",
     "0.13.0: open: apply the stored function",
     "0.13.0: snapshots: resume on 1 rank(s)",
