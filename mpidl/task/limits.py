@@ -50,7 +50,7 @@ class FixedSum(msgspec.Struct, frozen=True):
     total: float
     variance: tuple[float, ...]
     growth: tuple[float, ...]
-    reach: float = 1e30
+    reach: float
 
 
 class TargetLimits(msgspec.Struct, frozen=True):

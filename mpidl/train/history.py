@@ -26,7 +26,7 @@ from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import readers_of
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.report.stored import RANGES
 from mpidl.storage import choose_protection
 from mpidl.task.spec import CUSTOM, InputSpec
@@ -111,7 +111,7 @@ def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context:
 def store_ranges(parts: Parts, seen: int, should_stop: Callable[[], bool]) -> None:
     """Store the ranges of a table's columns, from one pass over all training rows. Collective.
 
-    The run has finished, and `predict` works without ranges, so a failure is only a note.
+    The run has finished, and `predict` works without ranges, so a failure does not fail the job.
 
     Args:
         seen: The number of samples that the run has trained on. If it has read only a small part of
@@ -130,26 +130,21 @@ def store_ranges(parts: Parts, seen: int, should_stop: Callable[[], bool]) -> No
     is_sampled = seen < SCANNED_SHARE * len(training) and is_large
     fields = list_table_fields(parts.task, training)
     extents = np.full((2, sum(map(count_table_columns, fields))), np.inf)
-    problem = ""
-    try:
-        for batch in scan_extents(fields, training, context) if fields and not is_sampled else ():
-            np.fmin(extents, batch, out=extents)
-            if should_stop():
-                problem = "the job must stop; resume the run to measure it"
-                break
-    except Exception as error:
-        problem = str(error)
-    problems = context.allgather_object(problem, str)
-    all_reduce(extents, op="min", comm=context)
 
     def write() -> None:
-        try:
-            if any(problems):
-                raise DataError(max(problems))
-            scanned = None if is_sampled else extents
-            ranges = measure_ranges(parts.task, training, scanned) if fields else None
-            RANGES.write(Path(config.train.output), ranges)
-        except Exception as error:
-            logger.info(f"predictions will not check the range of their inputs: {error}")
+        scanned = None if is_sampled else extents
+        ranges = measure_ranges(parts.task, training, scanned) if fields else None
+        RANGES.write(Path(config.train.output), ranges)
 
-    context.on_root(write, "measuring the columns")
+    try:
+        if not is_sampled:
+            with context.fail_together("measuring the columns"):
+                for batch in scan_extents(fields, training, context) if fields else ():
+                    np.fmin(extents, batch, out=extents)
+                    if should_stop():
+                        raise DataError("the job must stop; resume the run to measure it")
+            all_reduce(extents, op="min", comm=context)
+        context.on_root(write, "measuring the columns")
+    except MpidlError as error:
+        if context.is_root:
+            logger.warning(f"predictions will not check the range of their inputs: {error}")

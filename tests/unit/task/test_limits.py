@@ -12,7 +12,8 @@ def draw_limits(rng, channels=7):
     members = tuple(sorted(rng.permutation(channels)[:5].tolist()))
     variance = tuple(10 ** rng.uniform(-6, 0, 5))
     growth = tuple(rng.uniform(0, 1, 5) * (rng.random(5) < 0.4))
-    return TargetLimits(tuple(lower), tuple(upper), (FixedSum(members, 1.0, variance, growth),))
+    group = FixedSum(members, 1.0, variance, growth, reach=1e5)
+    return TargetLimits(tuple(lower), tuple(upper), (group,))
 
 
 def bisect(projection, values):
@@ -49,7 +50,7 @@ def test_values_and_gradients(seed):
 
 
 def test_fractions_hold_for_any_output(rng):
-    group = FixedSum((0, 1, 2), 1.0, (1.0, 1e-4, 1e-30), (0.0, 0.0, 0.1))
+    group = FixedSum((0, 1, 2), 1.0, (1.0, 1e-4, 1e-30), (0.0, 0.0, 0.1), reach=1e5)
     projection = TargetLimits((0, 0, 0), (None,) * 3, (group,)).make_projection("float32")
     limited = projection.apply(
         rng.choice([-np.inf, -1e30, -1, 0, 1e-20, 0.4, 1e30, np.inf], (999, 3))
@@ -60,7 +61,7 @@ def test_fractions_hold_for_any_output(rng):
 
 
 def test_a_logarithmic_trace_keeps_its_precision():
-    group = FixedSum((0, 1), 1.0, (1.0, 1e-50), (0.0, 10.0))
+    group = FixedSum((0, 1), 1.0, (1.0, 1e-50), (0.0, 10.0), reach=1e5)
     projection = TargetLimits((0, 0), (None, None), (group,)).make_projection("float64")
     for major in (0.99, 1.01):
         assert projection.apply(np.array([[major, 1e-20]]))[0, 1] == pytest.approx(1e-20, abs=1e-30)
