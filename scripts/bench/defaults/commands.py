@@ -90,11 +90,11 @@ def compare_predictions() -> None:
 def compare_start() -> None:
     peer = partial(run_python, "-c", "import mpi4py.MPI, h5py, numpy")
     names = "collectives, create_ops, data, init, nn, optim; init(); data.ShardWriter"
-    for title, code in (
-        ("`mpidl.init()`", "import mpidl; mpidl.init()"),
-        ("the README's imports", f"from mpidl import {names}"),
+    for title, ours in (
+        ("`mpidl.init()`", partial(run_python, "-c", "import mpidl; mpidl.init()")),
+        ("the README's imports", partial(run_python, "-c", f"from mpidl import {names}")),
+        ("`mpidl --help`", partial(run_mpidl, "--help")),
     ):
-        ours = partial(run_python, "-c", code)
         compare([f"{title} | importing mpi4py, h5py and NumPy"], peer, ours)
 
 
