@@ -79,7 +79,7 @@ class Earlier:
             if not all(name in fields for name in ([names] if isinstance(names, str) else names)):
                 del tree["data"][role]
         arguments = "train_args", "validation_args", "test_args"
-        for key in ("source", "order", "generated", "legacy_seeds", *arguments):
+        for key in ("source", "order", "generated", "legacy_seeds", "trust_held_out", *arguments):
             tree["data"].pop(key, None)
         drop_checksums(tree, {"train", "validation", "test", *given.get("data", ())})
         for limit in ("max_steps", "output"):

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import mpidl
 from mpidl.checkpoint import read_checkpoint
 from mpidl.report.metrics import read_metrics
 from mpidl.storage import is_sealed
@@ -98,7 +99,7 @@ def test_the_selection_restarts_if_only_its_metric_sees_new_labels(shift):
     arrays = dict(np.load("all.npz"))
     np.savez("all.npz", x=arrays["x"], y=arrays["y"] + shift)
     command(f"{SPLIT} --shards 2 --out other")
-    data = {"validation": "other/validation"}
+    data = {"validation": "other/validation", "trust_held_out": True}
     train(resume=True, data=data, train={"epochs": 2}, **sections)
     assert (read_checkpoint(Path("run/checkpoints/best.h5")).meta.metrics["mse"] > 15) == bool(
         shift
@@ -117,5 +118,13 @@ def test_a_resume_may_find_the_best_checkpoint_of_another_model():
     train(model={"name": "mlp", "hidden": [5]}, train={"output": "small"})
     Path("small/checkpoints/best.h5").replace("run/checkpoints/best.h5")
     command(f"{SPLIT} --seed 5 --out other")
-    result, _ = train(resume=True, data={"validation": "other/validation"}, train={"epochs": 2})
+    data = {"validation": "other/validation", "trust_held_out": True}
+    result, _ = train(resume=True, data=data, train={"epochs": 2})
     assert result.steps == 16
+
+
+def test_run_fit_only_warns_of_held_out_samples_that_it_has_seen(capsys):
+    arrays = np.load("all.npz")
+    run = mpidl.fit(arrays["x"], arrays["y"], model="mlp", epochs=1, verbose=False)
+    run.fit(arrays["x"][:9:-1], arrays["y"][:9:-1], epochs=1, verbose=False)
+    assert "too good" in capsys.readouterr().err
