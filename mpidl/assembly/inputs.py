@@ -28,7 +28,7 @@ from mpidl.assembly.fields.given_scales import KEYS, read_given, scale_targets
 from mpidl.assembly.normalization import may_take_pretrained
 from mpidl.backend import Array, Ops
 from mpidl.base.files.decoding import decode_tree
-from mpidl.base.log import logger
+from mpidl.base.log import logger, merge_notes
 from mpidl.base.usercode.code import is_code
 from mpidl.config import Config, DataConfig
 from mpidl.config.recommended import apply_recommended_data
@@ -247,6 +247,8 @@ def _describe_features(
         layout = _choose_layout(config, features, labels, arrangement)
     if config.data.layout == "image" and layout != "image" and not config.data.tensors:
         logger.info('data.layout = "image" has no effect, because an axis is named as channels')
+    if config.data.std is None:
+        _note_constants(features)
     specs = []
     for name, field in features.items():
         if space and name in candidates:
@@ -255,6 +257,17 @@ def _describe_features(
             spec = _describe_feature(name, field, config.data, layout, arrangement.axes.get(name))
         specs.append(spec)
     return layout, tuple(specs)
+
+
+def _note_constants(features: dict[str, Field]) -> None:
+    notes = (
+        f"the feature {name!r} is {field.statistics.mean:g} in all samples: nothing can be learned "
+        "from it"
+        for name, field in features.items()
+        if field.classes is None and field.statistics is not None and field.statistics.std == 0
+    )
+    for note in merge_notes(notes):
+        logger.info(note)
 
 
 def _choose_layout(
@@ -468,11 +481,6 @@ def _describe_feature(
     mean, std = normalization(field, layout, channels=channels)
     count = channel_shape(field.shape, layout)[-1]
     given_mean, given_std = (read_given(data, key, spec, count, axes) for key in KEYS)
-    if field.statistics is not None and field.statistics.std == 0 and given_std is None:
-        logger.info(
-            f"the feature {name!r} is {field.statistics.mean:g} in all samples: nothing can be "
-            "learned from it"
-        )
     if given_mean is None and given_std is None and not data.standardize_one_hot:
         # Standardizing would turn a rare category into an outlier.
         unscaled = set(one_hot_columns(field.columns, mean, std))

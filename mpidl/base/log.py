@@ -14,15 +14,17 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import re
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from typing import Any, TextIO, TypeVar
 
 from mpidl.base.installed import locate_pages
+from mpidl.base.messages import list_names
 from mpidl.errors import outage_code
 
 T = TypeVar("T")
@@ -33,6 +35,8 @@ NOTICE = 25  # between INFO and WARNING, as in syslog
 # Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
 _LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
 _CONTROLS = {code: "?" for code in (*range(32), *range(127, 160)) if chr(code) not in "\t\n\r"}
+# The start of a note about a field: some words, its quoted name, and up to four more words
+_SUBJECT = re.compile(r"([\w ]*)('[^']*')((?::? \S+){1,4})")
 _RULE = "=" * 78
 _WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
 # Receives the label and the text of each INFO record
@@ -134,6 +138,25 @@ def route_notes(write: Writer) -> AbstractContextManager[None]:
         write(WarningText(text) if label == "warning" else text)
 
     return _setting(_ROUTE, route)
+
+
+def merge_notes(notes: Iterable[str]) -> list[str]:
+    """Drop repeated notes, and join three or more that begin alike but name other fields."""
+    kinds: dict[object, dict[str, str]] = {}  # the name in each note of a kind
+    for note in notes:
+        kind: object = note
+        match = _SUBJECT.match(note)
+        if match and not isinstance(note, WarningText):
+            kind = match[1], re.sub(r"\S*\d\S*", "", match[3])
+        kinds.setdefault(kind, {}).setdefault(note, match[2] if match else "")
+    merged: list[str] = []
+    for names in kinds.values():
+        first, *others = names
+        if len(set(names.values())) < 3:
+            merged += names
+        else:
+            merged.append(first + f" (likewise {list_names(names[note] for note in others)})")
+    return merged
 
 
 def print_messages(*, enabled: bool = True) -> AbstractContextManager[None]:

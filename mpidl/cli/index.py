@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from mpidl.base.log import WarningText, logger
+from mpidl.base.log import WarningText, logger, merge_notes
 from mpidl.cli.arguments import InPlaceOptions, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.cli.sample_options import SampleFlags, print_fields
@@ -93,7 +93,7 @@ class IndexCommand(Command, frozen=True):
             "slow": indexed.slow,
         }
         if context.is_root:
-            for note in notes + describe_slow(indexed):
+            for note in merge_notes(notes) + describe_slow(indexed):
                 logger.notice(note)
         if context.is_root and not self.json:
             printed: dict[str, str] = {}

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import UNSET, Meta, structs
 
 from mpidl.base.files import check_folder, refuse_existing, write_file
-from mpidl.base.log import WarningText, logger, route_messages, route_notes
+from mpidl.base.log import WarningText, logger, merge_notes, route_messages, route_notes
 from mpidl.base.usercode.code import is_code
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
@@ -104,7 +104,7 @@ class InitCommand(Command, frozen=True):
         command = f"mpirun -n {suggestion.ranks} mpidl train {shlex.quote(str(self.out))}"
         text, settings, parameters = render(self, facts, suggestion, command, notes)
         write_file(self.out, text)
-        for note in notes:
+        for note in merge_notes(notes):
             logger.notice(note)
         if not self.json:
             print(

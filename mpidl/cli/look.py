@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
-from mpidl.base.log import logger, route_notes, to_printable
+from mpidl.base.log import logger, merge_notes, route_notes, to_printable
 from mpidl.cli.arguments import (
     OpenFunction,
     Plaintext,
@@ -76,7 +76,7 @@ class LookCommand(Command, frozen=True):
             )
         result = run_apart(lambda: _open_and_examine(self), name_files(self.data))
         if launcher.rank() == 0:
-            for note in result["notes"]:
+            for note in merge_notes(result["notes"]):
                 logger.notice(printable(note, 1000))
             if not self.json:
                 print_reports(result["parts"], shortens=bool(result["layout"]))

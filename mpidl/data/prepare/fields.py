@@ -519,7 +519,8 @@ def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
     stds = np.array(statistics.channel_stds if by_channel else [statistics.std])
     steps = np.spacing(np.abs(means).astype(field.dtype)).astype(np.float64)
     # The second condition skips constant channels, whose std is only float64 rounding error
-    for channel in np.flatnonzero((steps > 0.01 * stds) & (stds > 0.001 * steps))[:3]:
+    coarse = np.flatnonzero((steps > 0.01 * stds) & (stds > 0.001 * steps))
+    for channel in coarse if columns else coarse[:3]:  # `merge_notes` joins those of columns
         column = columns[channel] if columns else ""
         which = f"column {column!r}" if columns else repr(name)
         if len(means) > 1 and not columns:

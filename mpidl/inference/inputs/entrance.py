@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from mpidl.assembly.history.ranges import ColumnRanges, RangeWatch
-from mpidl.base.log import WarningText, logger
+from mpidl.base.log import WarningText, logger, merge_notes
 from mpidl.comm.context import Context, single_rank, together
 from mpidl.config.load import guard_code
 from mpidl.data.schema.plan import OpenerPlan
@@ -145,7 +145,7 @@ def open_new(
             )
             resources.enter_context(closing(samples))
             opened = NewInput(samples, samples.source if isinstance(samples, RawSamples) else None)
-            notes = list(opened.source.notes if opened.source else ())
+            notes = merge_notes(opened.source.notes if opened.source else ())
         for note in notes if context is None or context.is_root else ():
             is_shared = context is None and isinstance(note, WarningText)
             (logger.shared_warning if is_shared else logger.notice)(note)
