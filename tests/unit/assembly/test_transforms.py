@@ -320,7 +320,9 @@ def test_auto_drops_the_linear_path_of_other_classes(rng):
     before, _ = train_automatic()
     shard_arrays({"x": x + 1, "y": x[:, :2].argmax(axis=1)}, 70, "--overwrite")
     model = {"name": "mlp", "hidden": [8], "weights": BEST}
-    after, messages = train_automatic(model=model, train={"output": "next"})
+    after, messages = train_automatic(
+        model=model, data={"trust_held_out": True}, train={"output": "next"}
+    )
     assert (after.table, after.skip) == (before.table, None) and "task.linear_path" in messages
 
 

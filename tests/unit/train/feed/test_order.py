@@ -122,26 +122,29 @@ def test_balancing_needs_the_key_of_the_class(context):
 @pytest.mark.ci("windows")
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("labels", "data", "warns"),
+    ("labels", "data", "verdict"),
     [
-        (np.arange(2000) // 200, {}, False),
-        (np.arange(2000) // 200, {"window_bytes": 8000}, True),
-        (np.arange(2000) / 7, {"window_bytes": 8000}, True),
-        (np.arange(40_000) // 10, {}, True),
+        (np.arange(2000) // 200, {}, ""),
+        (np.arange(2000) // 200, {"window_bytes": 8000}, "error"),
+        (np.arange(2000) / 7, {"window_bytes": 8000}, "error"),
+        (np.arange(40_000) // 10, {}, "warning"),
     ],
     ids=["cached", "windows", "continuous", "small classes"],
 )
-def test_sorted_shards_get_a_warning_whose_remedies_work(context, labels, data, warns):
-    def is_warned(**more):
+def test_sorted_shards_are_reported_with_remedies_that_work(context, labels, data, verdict):
+    def judge(**more):
         notes = []
-        start(stored(batch=32, **data, **more), context, notes=notes).close()
-        return any("--shuffle" in note for note in notes)
+        try:
+            start(stored(batch=32, **data, **more), context, notes=notes).close()
+        except ConfigError as error:
+            return "error" if error.setting == "data.order" else error
+        return "warning" * any("sorted by" in note for note in notes)
 
     shard(labels)
-    assert is_warned() == warns
-    assert not is_warned(order="uniform")
+    assert judge() == verdict
+    assert judge(order="uniform") == judge(order="blocks") == ""
     shard(labels, "--shuffle")
-    assert not is_warned()
+    assert not judge()
     with Reader("data") as reader:
         x, y = reader.read([(0, len(labels))]).values()
     assert sorted(x[:, 0]) == list(range(len(labels)))

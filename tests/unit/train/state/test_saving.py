@@ -138,11 +138,13 @@ def test_a_resume_links_the_best_model_if_a_crash_has_prevented_that(capsys):
 def test_a_new_run_checks_its_windows_and_its_labels(monkeypatch):
     with ShardWriter("sorted") as writer:
         writer.append(x=np.random.default_rng(0).random((2000, 1), "f4"), y=np.arange(2000) // 200)
-    settings = "data={train='sorted',order='blocks',window_bytes=8000,read_bytes=0} optim={}"
+    settings = "data={train='sorted',window_bytes=8000,read_bytes=0} optim={}"
     settings += " train.global_batch=32"
-    for privacy in ("", "privacy.clip=1 privacy.noise=1 privacy.sampling=shuffle"):
-        with prepared(f"{settings} {privacy}", overwrite=True) as trainer:
-            assert ("--shuffle" in trainer.said) == (not privacy)
+    with raises(ConfigError, setting="data.order"), prepared(settings, overwrite=True):
+        pass
+    privacy = "privacy.clip=1 privacy.noise=1 privacy.sampling=shuffle"
+    with prepared(f"{settings} {privacy}", overwrite=True) as trainer:
+        assert "sorted by" not in trainer.said
     monkeypatch.setattr("mpidl.data.loading.training.read_memory_limit", lambda: 100)
     monkeypatch.setattr("mpidl.data.loading.training.grown_steps", lambda *_: 3)
     with raises(ConfigError, setting="data.read_bytes"):
