@@ -148,7 +148,7 @@ class ProgressObserver(Observer):
         seen = record.totals.seen
         has_advanced = (LOGGED_EVALUATIONS + 1) * (seen - self._seen_at_line) > bar.total
         if bar.has_terminal or has_advanced or seen >= bar.total:
-            self._seen_at_line = seen
+            self._seen_at_line = seen or -math.inf  # the first one after step 0 is printed too
             if not bar.has_terminal:
                 bar.done = seen  # the steps advance it only when it shows them
             self._say_withheld()
