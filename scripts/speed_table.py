@@ -15,14 +15,12 @@ Cells = dict[str, str]
 
 
 class Claim(NamedTuple):
-    """A row of the README. `plain` has the speedups without the recommended `setting`."""
+    """A row of the README."""
 
     work: str
     anchor: str
     peer: str
     speedups: list[float]
-    setting: str = ""
-    plain: list[float] | None = None
 
 
 def read_tables(page: str) -> dict[str, list[Cells]]:
@@ -111,10 +109,8 @@ def format_range(speedups: list[float]) -> str:
 def summarize(root: Path) -> str:
     """Return the table for the README of the project at `root`."""
     tables = read_tables((root / PAGE).read_text())
-    lines = ["| work | peer | speedup | needs |", "| --- | --- | --- | --- |"]
+    lines = ["| work | peer | speedup |", "| --- | --- | --- |"]
     for claim in list_model_claims(tables) + list_transfer_claims(tables):
         work = f"[{claim.work}]({PAGE}#{claim.anchor})" if claim.anchor else claim.work
-        needs = claim.setting + (f"; otherwise {format_range(claim.plain)}" if claim.plain else "")
-        cells = work, claim.peer, format_range(claim.speedups), needs
-        lines.append(f"| {' | '.join(cells)} |".replace("|  |", "| |"))
+        lines.append(f"| {work} | {claim.peer} | {format_range(claim.speedups)} |")
     return "\n".join(lines) + "\n"

@@ -170,6 +170,27 @@ def test_the_range_has_the_rows_that_a_sample_misses(rng, monkeypatch):
     assert_rounded_outward(read_constants()[1], expected)
 
 
+def test_resuming_a_finished_run_replaces_a_sampled_range(rng):
+    shard_table(rng)
+    train(data={"feature": ["t"]})
+    measured = RANGES.read(Path("run"))
+    RANGES.write(Path("run"), replace(measured, fields={"t": [(1, 2, 3)]}, tolerated=0.5))
+    train(data={"feature": ["t"]}, resume=True)
+    assert RANGES.read(Path("run")) == measured
+
+
+def test_a_failed_scan_costs_only_the_range(rng, monkeypatch, capsys):
+    def fail(*_):
+        raise DataError("a shard is gone")
+
+    shard_table(rng)
+    monkeypatch.setattr("mpidl.train.history.scan_extents", fail)
+    train(data={"feature": ["t"]})
+    assert "a shard is gone" in capsys.readouterr().err
+    command("export run net.c")
+    assert not read_constants()[0]
+
+
 def test_a_stored_range_from_a_sample_is_named(rng, capsys):
     shard_table(rng)
     train(data={"feature": ["t"]})
