@@ -141,7 +141,7 @@ def route_notes(write: Writer) -> AbstractContextManager[None]:
 
 
 def merge_notes(notes: Iterable[str]) -> list[str]:
-    """Drop repeated notes, and join three or more that begin alike but name other fields."""
+    """Drop repeated notes, and join three or more that differ in the field that they name."""
     kinds: dict[object, dict[str, str]] = {}  # the name in each note of a kind
     for note in notes:
         kind: object = note

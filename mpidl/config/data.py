@@ -80,7 +80,7 @@ class DataConfig(Section, frozen=True):
             compared with `model.weights` and the first training dataset, and aligned if only
             their order differs.
         trust_held_out: Start although the validation or test set shares samples with the training
-            data, also with that of `model.weights`, or has columns in other units.
+            data of this run or of `model.weights`, or has columns in other units.
         aligned_axes: The dimensions that are aligned by their coordinates even if an integer field
             or a class may refer to their positions, such as ["station"]. Without this, another
             order of such a dimension is an error. The model stores them for `predict`.

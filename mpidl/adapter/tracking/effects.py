@@ -206,7 +206,7 @@ def overlapping_tensors(module: Any) -> list[str]:
 
 
 def find_aliased_parameters(module: Module) -> list[str]:
-    """Return the parameters and buffers that lie in the memory of another trainable parameter."""
+    """Return the parameters and buffers that share memory with another trainable parameter."""
     first_names: dict[tuple[int, int], str] = {}
     aliases = []
     for name, tensor in module.named_parameters():
