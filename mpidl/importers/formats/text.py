@@ -28,7 +28,6 @@ from mpidl.errors import DataError
 from mpidl.importers.formats.roles import note_absent_drops, with_absent_drops
 from mpidl.importers.formats.tabular import ParquetImporter
 from mpidl.importers.tables.text.content import TextBytes, open_bytes, read_up_to
-from mpidl.models.pretrained.hub import find_file
 from mpidl.options import Section
 
 if TYPE_CHECKING:
@@ -369,6 +368,8 @@ def load_tokenizer(path: Path) -> Any:
         DataError: The file cannot be read.
         PlatformError: The package is missing.
     """
+    from mpidl.models.pretrained.hub import find_file  # imports all layers
+
     package = load_extra("tokenizers", "reading text by --tokenizer")
     path = find_file(path, "tokenizer.json")
     if not path.is_file():

@@ -14,7 +14,6 @@ from mpidl.errors import DataError, as_unicode
 from mpidl.importers.records.record import FileRecord, is_unicode, record_kind
 from mpidl.importers.records.template import RecordTemplate, look_up
 from mpidl.importers.tables.stored import HeldTable
-from mpidl.models.pretrained.processor import read_messages
 
 MESSAGES = "messages"
 _BLOCK = 4096  # texts that are held as Python strings
@@ -94,6 +93,8 @@ def read_text_field(record: FileRecord, name: str, value: Any) -> str:
     if value is None:
         raise record.error(f"has no value for the field {name!r}", column=name)
     if name == MESSAGES:
+        from mpidl.models.pretrained.processor import read_messages  # imports all layers
+
         try:
             read_messages(value)
         except DataError as error:

@@ -65,3 +65,11 @@ def modules(tmp_path_factory):
 def test_optional_features_are_not_imported(modules):
     prefixes = tuple(f"{name}." for name in OPTIONAL)
     assert {name for name in modules if f"{name}.".startswith(prefixes)} <= SETTINGS
+
+
+@pytest.mark.ci
+def test_sharding_a_table_imports_no_layers(tmp_path):
+    (tmp_path / "table.csv").write_text("a,y\n" + "".join(f"{n / 7},{n % 2}\n" for n in range(30)))
+    program = PROGRAM.replace('"train", "run.toml"', '*"shard table.csv --label y --out d".split()')
+    printed = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
+    assert "mpidl.nn" not in printed.split()
