@@ -451,8 +451,8 @@ def fit(
 ) -> Run:
     """Train a model. Under mpirun, all ranks must call it, and they train data-parallel.
 
-    Settings that you omit are chosen to suit the data, by rules that stay the same in later
-    releases. All settings are saved to run.toml in the run folder.
+    Settings that you omit are chosen to suit the data. All settings are saved to run.toml in the
+    run folder.
 
     Args:
         x: The samples. In memory: an array (n, ...), a list, a pandas DataFrame, or a dict of

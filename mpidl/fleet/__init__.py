@@ -12,8 +12,8 @@
     optimizer.save("runs/mine")
 
 A process uses one strategy at a time. All participating ranks must call the same functions in the
-same order. To run a complete step in one call, use `mpidl.train.step.engine.TrainingStep`. The
-page docs/reference/fleet.md also covers in situ training.
+same order. To run a complete step in one call, use `mpidl.TrainingStep`. The page
+docs/reference/fleet.md also covers in situ training.
 
 A collective Paddle script runs with this module in place of `paddle.distributed.fleet`. If Paddle
 is installed, the module also has `DataParallel`, `DistributedBatchSampler`, `distributed_scaler`

@@ -52,8 +52,6 @@ class Replicas(Context):
 class Division:
     """The model-parallel state of this rank: its mesh position and its process groups.
 
-    Also available as `ModelParallel`.
-
     Attributes:
         at: This rank's coordinates in the mesh.
         replicas: The ranks that hold the same model shard.
