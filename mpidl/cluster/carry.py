@@ -23,11 +23,6 @@ def carry_as_arguments(launcher: Sequence[str], rank: Sequence[str]) -> list[str
     return [*launcher, *rank[:end], *options, *rank[end:]]
 
 
-def carry_through_env(launcher: Sequence[str], rank: Sequence[str]) -> list[str]:
-    """Return the whole command for ranks whose mpidl is older than that option."""
-    return [*launcher, "/usr/bin/env", *_list_assignments(launcher), *rank]
-
-
 def _list_assignments(launcher: Sequence[str]) -> list[str]:
     """Return NAME=VALUE, except for variables that the launcher sets or removes, and secrets."""
     # The batch script has added `-x NAME` for each variable to Open MPI's options.

@@ -223,8 +223,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
         """Raise if `for x, y in shards` could exchange a feature and a label without failing."""
         stored = self._reader.fields
         for (label, first), (feature, second) in combinations(stored.items(), 2):
-            is_alike = (first.dtype, prod(first.shape)) == (second.dtype, prod(second.shape))
-            if is_alike and (first.role, second.role) == ("label", "feature"):
+            has_same_size = prod(first.shape) == prod(second.shape)
+            if has_same_size and (first.role, second.role) == ("label", "feature"):
                 by_role = sorted(stored, key=lambda name: stored[name].role != "feature")
                 raise ConfigError(
                     f"a batch has the label {label!r} before the feature {feature!r}",

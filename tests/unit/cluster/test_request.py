@@ -74,9 +74,8 @@ def test_the_warning_reaches_a_script_after_exec(call, capfd):
         ('MPIDL_WATCHDOG=900 exec "$@"', "900"),
         ('exec env -i "$@"', "600"),
         (f'shift; exec {shlex.quote(sys.executable)} "$@"', "600"),
-        ('case $* in *job-variable*) exit 2 ;; esac; exec env -i "$@"', "600"),
     ],
-    ids=["sets", "clears", "replaces python", "earlier mpidl"],
+    ids=["sets", "clears", "replaces python"],
 )
 def test_variables_pass_a_wrapper_unless_it_sets_them(wrapper, expected, monkeypatch, capfd):
     monkeypatch.setenv("MPIDL_WATCHDOG", "600")

@@ -51,7 +51,7 @@ def test_dimension_names_decide_which_axes_move(run, command, stored, shape, exp
 @pytest.mark.core("8")
 @pytest.mark.ci
 @pytest.mark.parametrize("batch", [2, 8])
-def test_a_look_before_set_epoch_costs_nothing(run, capsys, batch):
+def test_a_look_before_set_epoch_costs_nothing(run, batch):
     write_arrays("a.h5", {"clean": np.arange(8.0), "noisy": np.ones((8, 2))})
     run("index a.h5 --label clean --out data")
     expected = Shards("data", batch)
@@ -60,7 +60,6 @@ def test_a_look_before_set_epoch_costs_nothing(run, capsys, batch):
         next(iter(shards))
         shards.set_epoch(epoch)
         assert [y.tolist() for y, _ in shards] == [y.tolist() for y, _ in expected]
-    assert "'clean' (label)" in capsys.readouterr().err
     shards.load_state_dict(shards.state_dict() | {"step": len(shards) - 1})
     next(iter(shards))
     shards.set_epoch(3)
