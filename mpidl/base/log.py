@@ -35,8 +35,7 @@ NOTICE = 25  # between INFO and WARNING, as in syslog
 # Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
 _LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
 _CONTROLS = {code: "?" for code in (*range(32), *range(127, 160)) if chr(code) not in "\t\n\r"}
-# The start of a note about a field: some words, its quoted name, and up to four more words
-_SUBJECT = re.compile(r"([\w ]*)('[^']*')((?::? \S+){1,4})")
+_QUOTED = re.compile(r"'([^']*)'")
 _RULE = "=" * 78
 _WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
 # Receives the label and the text of each INFO record
@@ -141,14 +140,14 @@ def route_notes(write: Writer) -> AbstractContextManager[None]:
 
 
 def merge_notes(notes: Iterable[str]) -> list[str]:
-    """Drop repeated notes, and join three or more that differ in the field that they name."""
-    kinds: dict[object, dict[str, str]] = {}  # the name in each note of a kind
+    """Drop repeated notes, and join three or more that differ only in names and numbers."""
+    kinds: dict[str, dict[str, str]] = {}  # the name in each note of a kind
     for note in notes:
-        kind: object = note
-        match = _SUBJECT.match(note)
-        if match and not isinstance(note, WarningText):
-            kind = match[1], re.sub(r"\S*\d\S*", "", match[3])
-        kinds.setdefault(kind, {}).setdefault(note, match[2] if match else "")
+        kind, name = note, ""
+        if (match := _QUOTED.search(note)) and not isinstance(note, WarningText):
+            name = match[0]
+            kind = re.sub(rf"'[^']*'|\S*\d\S*|(?<!\S){re.escape(match[1])}=", "", note)
+        kinds.setdefault(kind, {}).setdefault(note, name)
     merged: list[str] = []
     for names in kinds.values():
         first, *others = names

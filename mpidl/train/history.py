@@ -52,11 +52,11 @@ def check_run_of_weights(config: Config) -> None:
     """Compare the split and the model with those of the run of `model.weights`. On one rank."""
     path = Path(config.model.weights or "")
     if path.suffix == SUFFIX:
-        from mpidl.assembly.history.splits import warn_of_new_split
+        from mpidl.assembly.history.splits import reject_new_split
 
         with open_checkpoint(path) as file:
             meta = read_meta(file, path)
-        warn_of_new_split(meta, path, config.data.held_out.values())
+        reject_new_split(meta, path, config.data)
         _require_same_function(meta.config.get("model", {}), config)
 
 

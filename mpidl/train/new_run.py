@@ -5,17 +5,12 @@ A resumed run is not checked, because it keeps the choices with which it began.
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from mpidl.assembly.history.splits import reject_new_split
 from mpidl.assembly.matching import check_volume
 from mpidl.assembly.prediction import check_pairing
 from mpidl.assembly.units import find_unresolved_labels
 from mpidl.base.messages import list_names
-from mpidl.checkpoint import SUFFIX
-from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
-from mpidl.config import Config
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.errors import ConfigError, DataError
 from mpidl.nn.frozen import TORCH
@@ -43,15 +38,6 @@ def check_new_run(parts: Parts) -> None:
         if parts.custom_loss is not None:
             _check_broadcast(parts)
             check_coupled_loss(config, parts.custom_loss, parts.step)
-
-
-def check_split_of_weights(config: Config) -> None:
-    """Reject held-out data that the run of `model.weights` was trained on. On one rank."""
-    path = Path(config.model.weights or "")
-    if path.suffix == SUFFIX:
-        with open_checkpoint(path) as file:
-            meta = read_meta(file, path)
-        reject_new_split(meta, path, config.data)
 
 
 def check_directions(parts: Parts) -> None:

@@ -50,8 +50,8 @@ def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> 
 def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
     """Raise `ConfigError` if a run would be scored on samples that its checkpoint has seen."""
     if data.trust_held_out:
-        return
-    if finding := _find_new_split(meta, checkpoint, data.held_out.values()):
+        warn_of_new_split(meta, checkpoint, data.held_out.values())
+    elif finding := _find_new_split(meta, checkpoint, data.held_out.values()):
         raise ConfigError(
             f"{finding}, so its scores may be too good",
             setting="data.trust_held_out",
