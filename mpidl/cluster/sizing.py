@@ -13,13 +13,14 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from mpidl.base.durations import HOUR
 from mpidl.base.extras import advise_gpu_install, find_torch_vendor
 from mpidl.base.files import read_toml, write_value
 from mpidl.base.log import logger
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.records import job_name
 from mpidl.cluster.schedulers import JobRequest
-from mpidl.cluster.schedulers.base import HOUR, Partition
+from mpidl.cluster.schedulers.base import Partition
 from mpidl.config import Config
 from mpidl.errors import ConfigError
 from mpidl.models.custom import OwnModel

@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.assembly.baselines.groups import read_sample_groups
+from mpidl.base.durations import DAY, HOUR
 from mpidl.base.log import logger
 from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.data.schema.field import is_cut
@@ -33,8 +34,6 @@ from mpidl.task.rollout import Rollout
 Integers = NDArray[np.int64]
 Floats = NDArray[np.float64]
 MAX_SAMPLES = 1 << 21  # a larger held-out set gets no timeline
-HOUR = 3600
-DAY = 24 * HOUR
 YEAR_DAYS = {"360_day": 360, "noleap": 365, "365_day": 365, "all_leap": 366, "366_day": 366}
 # The seasons that are tried: the days of their cycle, and its number of phases
 SEASONS = {

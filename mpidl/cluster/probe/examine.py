@@ -13,6 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.base.durations import MINUTE
 from mpidl.base.files import sharedfs
 from mpidl.base.files.decoding import decode_json
 from mpidl.base.log import logger, route_notes
@@ -26,7 +27,7 @@ from mpidl.cluster.probe.facts import Report, look_at_folders
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.records import new_script_path
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
-from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, clock
+from mpidl.cluster.schedulers.base import Partition, answer, clock
 from mpidl.cluster.script import Script, render_head, render_launcher
 from mpidl.cluster.shell import write_launch
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError

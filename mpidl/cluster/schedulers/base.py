@@ -14,11 +14,11 @@ from typing import Annotated, ClassVar, Literal
 from msgspec import Meta
 from msgspec.structs import replace
 
+from mpidl.base.durations import DAY, HOUR, MINUTE
 from mpidl.errors import PlatformError
 from mpidl.options import NotNegative, Section
 
 ANSWER_SECONDS = 60  # a busy controller takes its time
-MINUTE, HOUR, DAY = 60, 3600, 86400
 # Remedy for unsupported schedulers
 BY_HAND = (
     "write a job script that runs mpirun -n N mpidl train RUN.toml --auto-resume; only "

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 
+from mpidl.base.durations import MINUTE
 from mpidl.cluster.schedulers.base import (
-    MINUTE,
     Gap,
     JobRequest,
     JobState,

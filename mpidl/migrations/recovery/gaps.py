@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.durations import DAY
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.places import WindowPlaces
-from mpidl.data.sources.layout.skipped_steps import DAY
 from mpidl.data.sources.source import Source
 
 

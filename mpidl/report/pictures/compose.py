@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from mpidl.assembly.baselines.scoring import Baseline
 from mpidl.assembly.baselines.timeline import read_label_times
+from mpidl.base.durations import DAY
 from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.report.chart import Chart, Line, MapAxis, Maps, Pictures
 from mpidl.report.pictures.keeper import KeptRows, View
@@ -19,7 +20,6 @@ from mpidl.task.metrics import LOG_PREFIX
 from mpidl.task.rollout import Rollout
 from mpidl.task.variables import read_coordinate
 
-DAY = 86_400  # seconds
 TRUTH, MODEL = 2, 1  # colors
 
 

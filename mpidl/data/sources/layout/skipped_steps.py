@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.durations import DAY
 from mpidl.data.schema.ranges import Indices
 
 TOLERANCE = 1.25  # of an interval against the usual one; months and jitter stay within it
 SKIP = 1.5  # times the usual interval
 EQUAL = 0.01  # the fraction by which rounded times may make equal intervals differ
-DAY = 86400
 WEEK = 7
 MIN_WEEKS = 3  # from which days that never occur count as days off
 WEEKEND = (5, 6)

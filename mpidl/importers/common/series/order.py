@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.durations import DAY
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
@@ -41,7 +42,6 @@ _ENTITY = re.compile(
     r"gauge|buoy|plot|plant|turbine|engine|vehicle|building|household|participant|animal|firm)"
     r"[ ._-]?(id|no|nr|nbr|num|number|code)?"
 )
-DAY = 86400.0
 CENTURY = 36525 * DAY
 MAX_PAIRED = 20  # columns among which two are sought that together identify the series
 # Length in seconds of the fixed-length date parts, and the valid range of each part

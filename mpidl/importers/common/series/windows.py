@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.durations import DAY
 from mpidl.base.log import WarningText
 from mpidl.base.messages import MessageText, Option
 from mpidl.data.prepare.written_source import describe_windows, name_window_axes
@@ -24,7 +25,6 @@ from mpidl.data.schema.windows import past_name
 from mpidl.data.sources.layout.dates import read_clock
 from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
 from mpidl.data.sources.layout.skipped_steps import (
-    DAY,
     WorkingWeek,
     regular_interval,
     usual_interval,

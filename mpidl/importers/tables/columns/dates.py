@@ -11,10 +11,10 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
+from mpidl.base.durations import DAY
 from mpidl.data.schema.plan_options import SERIAL
 from mpidl.importers.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
 
-DAY = 86400.0
 CLEAR = 3.0  # a day/month order is wrong if it makes the intervals this many times more uneven
 
 
