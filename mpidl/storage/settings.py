@@ -15,7 +15,6 @@ from mpidl.base.files import read_toml
 from mpidl.base.files.paths import expand_settings
 from mpidl.base.log import logger
 from mpidl.base.registry import Choice, Registry
-from mpidl.comm.context import Context
 from mpidl.comm.nodes.encryption import (
     has_traffic,
     missing_certificate,
@@ -23,6 +22,7 @@ from mpidl.comm.nodes.encryption import (
     set_awaiting_certificate,
 )
 from mpidl.comm.protected import CHANNELS
+from mpidl.comm.rank_context import Context
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.options import SET, OneOf, Place, Positive, Section
 from mpidl.storage.sealed import require
