@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
@@ -14,6 +13,7 @@ from mpidl.base.usercode.code import is_code
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.encryption import SCOPES, has_traffic, requested_scope
+from mpidl.config.run_sections import RunSections
 from mpidl.config.sections import DataConfig, OptimConfig, TaskConfig
 from mpidl.data.custom.names import is_length
 from mpidl.errors import MpidlError
@@ -32,15 +32,12 @@ from mpidl.sync.strategy import describe_strategy
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
 
-if TYPE_CHECKING:
-    from mpidl.config.load import Config
-
 
 @dataclass(frozen=True)
 class RunFeatures:
     """Checks a configuration against the table, at each step of a run's start-up."""
 
-    config: Config
+    config: RunSections
 
     def check(
         self,
