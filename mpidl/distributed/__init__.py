@@ -25,12 +25,10 @@ from mpidl.distributed.environment import ParallelEnv as ParallelEnv
 from mpidl.distributed.environment import init_parallel_env
 from mpidl.distributed.groups import (
     ProcessGroup,
-    add_process_set,
     init,
     is_initialized,
     local_rank,
     local_size,
-    new_group,
     poll,
     rank,
     shutdown,
@@ -39,7 +37,6 @@ from mpidl.distributed.groups import (
 )
 from mpidl.distributed.joining import join
 from mpidl.distributed.objects import (
-    all_gather_object,
     broadcast_object,
     broadcast_optimizer_state,
     broadcast_parameters,
@@ -48,25 +45,31 @@ from mpidl.distributed.objects import (
     broadcast_object_list as broadcast_object_list,
 )
 from mpidl.distributed.operations import (
+    grouped_all_gather,
+    grouped_all_reduce,
+)
+from mpidl.distributed.paddle.spelling import (
+    REPLACEMENTS,
     all_gather,
+    all_gather_object,
     all_reduce,
     alltoall,
     barrier,
     broadcast,
+    explain_missing,
     gather,
-    grouped_all_gather,
-    grouped_all_reduce,
+    new_group,
     recv,
     reduce,
     reduce_scatter,
     scatter,
     send,
 )
-from mpidl.distributed.paddle.spelling import REPLACEMENTS, explain_missing
 from mpidl.distributed.paddle.spelling import ReduceOp as ReduceOp
 
 SUM, MEAN, PRODUCT, MIN, MAX = "sum", "mean", "product", "min", "max"
 AVERAGE = MEAN
+add_process_set = new_group
 get_rank, get_world_size = rank, size  # as other frameworks call them
 
 __all__ = [

@@ -18,7 +18,6 @@ from mpidl.comm.context import Context
 from mpidl.comm.hangs import watchdog
 from mpidl.distributed import devices
 from mpidl.distributed.channel import Channel, Handle, Operation
-from mpidl.distributed.paddle.spelling import with_paddle_arguments
 from mpidl.errors import CollectiveError
 
 if TYPE_CHECKING:
@@ -306,7 +305,6 @@ def local_size() -> int:
     return world_context().local_size
 
 
-@with_paddle_arguments
 def new_group(members: Iterable[int] | None = None, name: str = "") -> ProcessGroup:
     """Create a group from a subset of ranks. All ranks of the world must call this.
 
@@ -353,6 +351,3 @@ def _ranks(members: Any, size: int) -> list[int]:
             remedy=f"name each of 0 to {size - 1} at most once",
         )
     return named
-
-
-add_process_set = new_group

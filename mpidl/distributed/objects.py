@@ -15,7 +15,6 @@ from mpidl.comm import codec, objects, transport
 from mpidl.comm.objects import ErrorRecord
 from mpidl.distributed.arrays import FlatBuffer, checked_buffer
 from mpidl.distributed.groups import ProcessGroup, rank_in, resolve_group
-from mpidl.distributed.paddle.spelling import with_paddle_arguments
 from mpidl.errors import CollectiveError
 from mpidl.nn import FlatParameters
 from mpidl.optim import Optimizer
@@ -50,7 +49,6 @@ def broadcast_object(value: Any, root: int = 0, *, group: ProcessGroup | None = 
         return _unpacked(_broadcast_bytes(packed, length, root, members), members)
 
 
-@with_paddle_arguments
 def all_gather_object(value: Any, *, group: ProcessGroup | None = None) -> list[Any]:
     """Return every rank's `value` in rank order. See `broadcast_object` for the allowed types.
 

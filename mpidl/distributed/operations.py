@@ -18,11 +18,9 @@ from mpidl.distributed.channel import Reduction, checksum
 from mpidl.distributed.devices import public_array
 from mpidl.distributed.groups import ProcessGroup, launch, resolve_group
 from mpidl.distributed.joining import announce, reduce_among_active
-from mpidl.distributed.paddle.spelling import with_paddle_arguments
 from mpidl.errors import CollectiveError
 
 
-@with_paddle_arguments
 @on_its_gpu
 def all_reduce(
     array: Any,
@@ -125,7 +123,6 @@ def grouped_all_reduce(
     return launch(operate, resolved, async_op, next(iter(arrays), None))
 
 
-@with_paddle_arguments
 @on_its_gpu
 def reduce(
     array: Any,
@@ -153,7 +150,6 @@ def reduce(
     return launch(operate, resolved, async_op, array)
 
 
-@with_paddle_arguments
 @on_its_gpu
 def broadcast(
     array: Any, root: int = 0, *, group: ProcessGroup | None = None, async_op: bool = False
@@ -179,7 +175,6 @@ def broadcast(
     return launch(operate, resolve_group(group), async_op, array)
 
 
-@with_paddle_arguments
 @on_its_gpu
 def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Gather the arrays of all ranks, equal in shape and dtype, on every rank.
@@ -230,7 +225,6 @@ def gather_buffer(buffer: FlatBuffer, members: Group) -> Any:
     return whole
 
 
-@with_paddle_arguments
 @on_its_gpu
 def reduce_scatter(
     array: Any, op: str = "sum", *, group: ProcessGroup | None = None, async_op: bool = False
@@ -256,7 +250,6 @@ def reduce_scatter(
     return launch(operate, resolved, async_op, array)
 
 
-@with_paddle_arguments
 @on_its_gpu
 def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Distribute P equal blocks of the root's `array` along the first axis.
@@ -307,7 +300,6 @@ def _announce_shape(array: Any, members: Group, root: int) -> tuple[tuple[int, .
     return shape, np.dtype(dtype)
 
 
-@with_paddle_arguments
 @on_its_gpu
 def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Return the arrays of all ranks stacked to (P, *shape) on the root, and None elsewhere."""
@@ -319,7 +311,6 @@ def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> A
     )
 
 
-@with_paddle_arguments
 @on_its_gpu
 def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Split `array` into P blocks along the first axis, and send block d to rank d.
@@ -343,7 +334,6 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
     return launch(operate, resolved, async_op, array)
 
 
-@with_paddle_arguments
 @on_its_gpu
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
     """Send `array` to rank `dest` of the group. Returns when the array can be reused."""
@@ -351,7 +341,6 @@ def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = No
     collectives.send(flat, dest, comm=resolve_group(group).group(), tag=tag)
 
 
-@with_paddle_arguments
 @on_its_gpu
 def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = None) -> Any:
     """Receive into `array` from rank `source`, and return `array`.
@@ -364,7 +353,6 @@ def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = 
     return array
 
 
-@with_paddle_arguments
 def barrier(*, group: ProcessGroup | None = None) -> None:
     """Block until every rank of the group has called this function."""
     collectives.barrier(comm=resolve_group(group).group())

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import ParamSpec, TypeVar, cast
 
+from mpidl.distributed import groups, objects, operations
 from mpidl.distributed.paddle import has_bool_dtype, is_paddle_object
 from mpidl.errors import CollectiveError
 
@@ -57,7 +58,9 @@ class ReduceOp:
     AVG = _PaddleReduction("mean")
 
 
-def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+def _with_paddle_arguments(
+    function: Callable[_Arguments, _Result],
+) -> Callable[_Arguments, _Result]:
     """Make a function also accept the arguments of Paddle's function of the same name."""
     name = function.__name__
     parameters = inspect.signature(function).parameters
@@ -102,7 +105,7 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
                 is_plain = args and name in REDUCE_IN_PLACE and own_keywords.isdisjoint(options)
                 if not (is_plain and is_paddle_object(args[0]) and has_bool_dtype(args[0])):
                     raise
-        from mpidl.distributed.paddle import calls  # which imports `function`
+        from mpidl.distributed.paddle import calls
 
         return cast("_Result", calls.call_as_paddle(name, args, options))
 
@@ -118,3 +121,19 @@ def explain_missing(module: str, name: str, replacements: Mapping[str, str]) -> 
     if name in replacements:
         return AttributeError(f"{module} has no {name}: use {replacements[name]}")
     return AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+# The public functions, which accept both kinds of arguments
+all_gather = _with_paddle_arguments(operations.all_gather)
+all_reduce = _with_paddle_arguments(operations.all_reduce)
+alltoall = _with_paddle_arguments(operations.alltoall)
+barrier = _with_paddle_arguments(operations.barrier)
+broadcast = _with_paddle_arguments(operations.broadcast)
+gather = _with_paddle_arguments(operations.gather)
+recv = _with_paddle_arguments(operations.recv)
+reduce = _with_paddle_arguments(operations.reduce)
+reduce_scatter = _with_paddle_arguments(operations.reduce_scatter)
+scatter = _with_paddle_arguments(operations.scatter)
+send = _with_paddle_arguments(operations.send)
+all_gather_object = _with_paddle_arguments(objects.all_gather_object)
+new_group = _with_paddle_arguments(groups.new_group)
