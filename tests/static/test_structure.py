@@ -33,11 +33,6 @@ FREE = {"LICENSE"}
 # (importer, imported): imports in functions or for types that may close a cycle
 BACK_REFERENCES = [
     ("cli.key_actions", "cli.keys"),  # the types of the actions' arguments
-    ("comm.context", "storage.settings"),  # only if the site has security settings
-    ("data.schema.manifest", "data.schema.unpublished"),  # only for a dataset that is unfinished
-    ("config.features", "config.load"),  # the type of the configuration that calls it
-    ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
-    ("distributed.paddle.spelling", "distributed.paddle.calls"),  # only for Paddle's arguments
     ("nn.copying", "nn.model"),  # the type of the model that calls it
     ("nn.ranks", "nn.model"),  # the type of the model that calls it
     ("nn.runtime", "nn.model"),  # the type of the model that owns it

@@ -25,13 +25,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.loading.permutations import permute
+from mpidl.data.loading.permutations import BlockLayout, permute
 from mpidl.data.schema.ranges import Indices, expand_ranges
 from mpidl.data.storage import native
 
 if TYPE_CHECKING:
     from mpidl.data.loading.members import DistributedMembers
-    from mpidl.data.loading.sampler import LaneSampler
 
 _GRID = 1 << 30  # positions in an epoch are integers on this grid, so all machines agree
 
@@ -210,6 +209,39 @@ class DrawnLanes(Protocol):
         """Return the samples of the steps [low, high); see `Drawing.window`."""
 
 
+class SampleOrder(Protocol):
+    """What determines the draws of all epochs; see `LaneSampler`."""
+
+    @property
+    def samples(self) -> int: ...
+
+    @property
+    def global_batch(self) -> int: ...
+
+    @property
+    def seed(self) -> int: ...
+
+    @property
+    def shuffle(self) -> bool: ...
+
+    @property
+    def window(self) -> int | None: ...
+
+    @property
+    def strata(self) -> Strata | None: ...
+
+    @property
+    def order(self) -> str: ...
+
+    @property
+    def depth(self) -> int: ...
+
+    @property
+    def layouts(self) -> Sequence[BlockLayout]: ...
+
+    def lane_starts(self, lanes: Indices) -> Indices: ...
+
+
 class Drawing:
     """The samples that consecutive `lanes` (positions in the global batch) draw in one epoch.
 
@@ -218,7 +250,7 @@ class Drawing:
             is shuffled as a whole.
     """
 
-    def __init__(self, order: LaneSampler, epoch: int, lanes: Indices) -> None:
+    def __init__(self, order: SampleOrder, epoch: int, lanes: Indices) -> None:
         self.order = order
         self.epoch = epoch
         self.lanes = lanes
@@ -375,7 +407,7 @@ class UniformDrawing:
 
     is_whole = False
 
-    def __init__(self, order: LaneSampler, epoch: int, lanes: Indices) -> None:
+    def __init__(self, order: SampleOrder, epoch: int, lanes: Indices) -> None:
         self.order = order
         self.epoch = epoch
         self.strata = order.strata or single_stratum(order.samples)

@@ -10,21 +10,15 @@ import msgspec
 
 from mpidl.base.files import read_limited, reading, sharedfs
 from mpidl.base.files.decoding import decode_msgpack
-from mpidl.base.files.outages import ignoring_all_but_outages, retrying
+from mpidl.base.files.outages import retrying
 from mpidl.comm import codec
-from mpidl.data.schema.manifest import (
-    MAX_MANIFEST_BYTES,
-    NAME,
-    Manifest,
-    decrypt_manifest,
-    parse_manifest,
-)
-from mpidl.errors import UNDECODABLE, CollectiveError, DataError, MpidlError
+from mpidl.errors import UNDECODABLE, CollectiveError, DataError
 from mpidl.migrations.stamps import check_version
 from mpidl.storage import unseal_bytes
 from mpidl.storage.signatures import verify_record
 
 T = TypeVar("T")
+MAX_RECORD_BYTES = 1 << 30
 RECORD_REMEDY = (
     "restore its latest version; or delete it, which keeps the samples in the manifest, but loses "
     "unpublished samples and the committed values in that file"
@@ -45,7 +39,7 @@ def load_writer_record(path: Path, kind: type[T], *, checks_signature: bool = Tr
     with reading(path):
         if not sharedfs.exists(path):
             return None
-        raw = unseal_bytes(read_limited(path, MAX_MANIFEST_BYTES), path)
+        raw = unseal_bytes(read_limited(path, MAX_RECORD_BYTES), path)
     check_version(raw, "writer record", path, msgspec.msgpack.decode)
     damaged = DataError("is damaged", file=path, remedy=RECORD_REMEDY)
     try:
@@ -58,13 +52,3 @@ def load_writer_record(path: Path, kind: type[T], *, checks_signature: bool = Tr
     except (*UNDECODABLE, CollectiveError) as error:
         raise damaged from error
     return record
-
-
-@retrying
-def load_published(folder: Path) -> Manifest | None:
-    """Return the manifest that readers see, or None if it is missing or damaged."""
-    path = folder / NAME
-    sharedfs.refresh(path)
-    with ignoring_all_but_outages(MpidlError), reading(path):
-        return parse_manifest(decrypt_manifest(read_limited(path, MAX_MANIFEST_BYTES), path), path)
-    return None

@@ -36,10 +36,11 @@ from mpidl.data.schema.manifest import (
     WORK,
     Layout,
     Manifest,
+    load_published,
     new_manifest,
     save_manifest,
 )
-from mpidl.data.schema.writer_record import RECORD_REMEDY, load_published, load_writer_record
+from mpidl.data.schema.writer_record import RECORD_REMEDY, load_writer_record
 from mpidl.data.storage.described.origins_file import ORIGINS
 from mpidl.data.storage.folder import (
     explaining_lock,

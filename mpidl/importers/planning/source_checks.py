@@ -13,9 +13,8 @@ from mpidl.comm.context import Context
 from mpidl.data.prepare.outliers import describe_overflow
 from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import has_overflowed
-from mpidl.data.schema.manifest import Manifest, Shard
+from mpidl.data.schema.manifest import Manifest, Shard, load_published
 from mpidl.data.schema.plan_options import write_omission
-from mpidl.data.schema.writer_record import load_published
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.data.storage.verification import ChecksumPolicy, matches_manifest
 from mpidl.errors import DataError, MpidlError
