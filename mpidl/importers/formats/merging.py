@@ -78,7 +78,10 @@ def merge_sources(
 
     plans = (source.plan or OPEN for source in reversed(sources))
     notes = [*drop_known_names((note for _, part in timed for note in part.notes), sources)]
-    notes += [f"{where} has no sample axis, and is repeated for each sample" for where, _ in static]
+    if static:
+        where = name_files([where for where, _ in static])
+        verbs = ("has", "is") if len(static) == 1 else ("have", "are")
+        notes.append(f"{where} {verbs[0]} no sample axis, and {verbs[1]} repeated for each sample")
     return Source(
         samples,
         read,

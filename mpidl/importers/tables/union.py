@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as arrow
 import pyarrow.compute as compute
 
-from mpidl.base.messages import MessageText, Option
+from mpidl.base.messages import MessageText, Option, list_names
 from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
@@ -31,6 +31,7 @@ from mpidl.importers.tables.columns.kinds import (
     is_row_index,
     plan_numbers,
 )
+from mpidl.importers.tables.columns.layout import group_notes
 from mpidl.importers.tables.columns.names import match_names
 from mpidl.importers.tables.columns.profile import Place
 from mpidl.importers.tables.scan import WantedColumn, read_whole, scan_columns, shifted
@@ -79,10 +80,11 @@ class UnitedTable(HeldTable):
             notes.append(f"the files hold different columns of the same rows, as {key!r} shows")
         self.names = tuple(dict.fromkeys([name for table in tables for name in table] + [*empty]))
         _check_whole_samples(dict(zip(self.paths, tables, strict=True)), roles)
+        gaps = []
         for name in self.names:
             lacking = [p for p, table in zip(self.paths, tables, strict=True) if name not in table]
             if lacking and _is_read(name, roles):
-                notes.append(self._note_absent(name, lacking, roles))
+                gaps.append((name, self._note_absent(name, lacking, roles)))
             kinds = {table[name].type for table in tables if name in table}
             if len(kinds) > 1 and any(map(is_array, kinds)):
                 what = f"the column {name!r} holds {' and '.join(sorted(map(str, kinds)))}"
@@ -94,12 +96,12 @@ class UnitedTable(HeldTable):
         self.schema, self.total = self._table.schema, sum(self.lengths)
         if len(tables) > 1 and not is_paired:
             notes.append(f"{len(parts)} files differ in format or columns: each is read on its own")
-        self.notes = tuple(dict.fromkeys(notes))
+        self.notes = tuple(dict.fromkeys([*notes, *group_notes(gaps)]))
 
     def _note_absent(self, name: str, lacking: Sequence[Path], roles: Roles) -> str:
         """Return a note on a column that some files lack, or raise if it may not have gaps."""
         if roles.missing:
-            return f"column {name!r} has no values in {', '.join(path.name for path in lacking)}"
+            return f"no values in {list_names([path.name for path in lacking])}"
         other = next(path for path in self.paths if path not in lacking)
         raise DataError(
             f"lacks the column {name!r}, which {other.name} has",
