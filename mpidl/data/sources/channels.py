@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from msgspec import structs
@@ -22,10 +22,9 @@ from mpidl.data.sources.axes import (
     seems_first,
 )
 from mpidl.data.sources.questions import or_opener
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import Channels, Source
 from mpidl.errors import DataError
 
-Channels = Literal["first", "last"]
 SIZES = "their sizes"
 TRAINED = "the shape of the training data"
 _BY_SIZE = ", judging by its sizes"

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Literal, TypeVar
 
 import numpy as np
 from msgspec import UNSET, structs
@@ -36,6 +36,7 @@ from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.options import Section
 
 T = TypeVar("T")
+Channels = Literal["first", "last"]
 SHOWN_FILES = 4
 LABEL_NAMES = {"label", "labels", "y", "target", "targets", "class", "classes"}
 # Lowercase spellings of a missing value
@@ -396,12 +397,22 @@ class ReadRequest:
     Attributes:
         format: The name of the importer; None if it must be chosen.
         options: The given format options by name, which are not parsed yet.
+        channels: Position of the channels in images; "first" transposes (c, h, w) to (h, w, c).
+        aligned_axes: The value of a trained model's `data.aligned_axes`.
+        context: The ranks that read together.
     """
 
     paths: Sequence[Path]
-    roles: Roles
-    format: str | None
-    options: Mapping[str, Any]
+    roles: Roles = NO_ROLES
+    format: str | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
+    channels: Channels | None = None
+    aligned_axes: Sequence[str] | None = None
+    context: Context | None = None
+
+    def with_roles(self, **changes: Any) -> ReadRequest:
+        """Return a copy with other attributes of `roles`."""
+        return replace(self, roles=replace(self.roles, **changes))
 
 
 class Importer(ABC):

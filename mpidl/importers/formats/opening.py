@@ -13,7 +13,7 @@ from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.schema.plan import OPEN, READ_UNDECODED, ReadingPlan
-from mpidl.data.sources.channels import Channels, channels_last
+from mpidl.data.sources.channels import channels_last
 from mpidl.data.sources.layout.cf_times import counts_360_day_months
 from mpidl.data.sources.layout.origins import with_places
 from mpidl.data.sources.selection import keeping_first
@@ -66,88 +66,84 @@ from mpidl.options import Section
 from mpidl.storage import current_operation
 
 _ROLE_KEYS = {field.name for field in fields(Roles)}
-# Arguments of `open_source` that no format has as an option
-_COMMON_KEYS = {*_ROLE_KEYS, "label", "real_labels", "aligned_axes", "channels", "context"}
+_REQUEST_KEYS = {"format", "channels", "aligned_axes", "context"}
 
 
 def open_source(
+    paths: Sequence[Path], label: str | Sequence[str] | None = None, **arguments: Any
+) -> Source:
+    """Call `open_request` with the result of `parse_request`."""
+    return open_request(parse_request(paths, label, **arguments))
+
+
+def parse_request(
     paths: Sequence[Path],
     label: str | Sequence[str] | None = None,
     *,
     features: Sequence[str] = (),
     known: Mapping[str, Reference] | None = None,
-    format: str | None = None,
-    channels: Channels | None = None,
-    missing: bool = False,
     plan: ReadingPlan = OPEN,
-    **options: Any,
-) -> Source:
-    """Open raw files or a folder as a `Source`. Collective if `context` is given.
+    real_labels: bool = False,
+    **arguments: Any,
+) -> ReadRequest:
+    """Sort the flat options of a command or of a stored plan into a request.
 
     Args:
         label: Names of the label fields or columns; inferred by default.
-        features: Names of the features; inferred by default.
-        known: The input columns or fields of a trained model, each with its `Field.reference`. If
-            given, a table needs no other columns, and images are preprocessed as they were in
-            training.
-        format: A name in `IMPORTERS`; None detects it from the first path.
-        channels: Position of the channels in images; "first" transposes (c, h, w) to (h, w, c).
-        missing: Allow missing feature values, to be imputed by the mean.
-        plan: How to interpret the columns and arrays, as specified by the user or stored with a
-            trained model.
-        options: The format's `Options`; further attributes of `Roles`, such as `in_place`; and
-            `real_labels` (see `ReadingPlan.labels`), a model's `aligned_axes`, and `context` (the
-            ranks that read together).
+        real_labels: See `ReadingPlan.labels`.
+        arguments: Further attributes of `Roles` and of `ReadRequest`, and the format's `Options`.
+    """
+    labels = (label,) if isinstance(label, str) else tuple(label or ())
+    if real_labels:
+        plan = plan.with_words(ReadingPlan(labels="number"))
+    flags = {key: arguments.pop(key) for key in arguments.keys() & _ROLE_KEYS}
+    common = {key: arguments.pop(key) for key in arguments.keys() & _REQUEST_KEYS}
+    roles = Roles(tuple(features), labels, known=known or {}, plan=plan, **flags)
+    return ReadRequest(paths, roles, options=arguments, **common)
+
+
+def open_request(request: ReadRequest) -> Source:
+    """Open raw files or a folder as a `Source`. Collective if the request has a context.
 
     Raises:
         DataError: A file is malformed, lacks a named field, or has an ambiguous channel order.
         ConfigError: The format is unknown, or an option is invalid.
     """
-    labels = (label,) if isinstance(label, str) else tuple(label or ())
-    context: Context | None = options.get("context")
-    if files := options.get("label_files"):
-        with together(context, "pairing the files"):
-            is_table = not options.get("in_place") and are_tables([*paths, *files], format)
+    roles = request.roles
+    if roles.label_files:
+        with together(request.context, "pairing the files"):
+            files = [*request.paths, *roles.label_files]
+            is_table = not roles.in_place and are_tables(files, request.format)
         if not is_table:
-            del options["label_files"]
-            named = {"label": labels, "features": features, "known": known, "format": format}
-            given = options | named | {"channels": channels, "missing": missing, "plan": plan}
-            return open_with_labels(_open_side, paths, files, given)
-    if options.get("real_labels"):
-        plan = plan.with_words(ReadingPlan(labels="number"))
-    flags = {key: options[key] for key in options.keys() & _ROLE_KEYS}
-    roles = Roles(tuple(features), labels, missing, known or {}, plan, **flags)
-    request = ReadRequest(paths, roles, format, _select_format_options(options))
-    source = _open_inputs(request, channels, context)
-    fixed = find_moved_fixed_axes(source, options.get("aligned_axes"))
-    if fixed := fixed + find_moved_blocked_axes(source):
-        roles = replace(roles, fixed_axes=(*roles.fixed_axes, *fixed))
-        source = _open_inputs(replace(request, roles=roles), channels, context)
+            return open_with_labels(_open_side, request)
+    source = _open_inputs(request)
+    # Only the opened fields show along which axes the files must not be aligned.
+    fixed = find_moved_fixed_axes(source, request.aligned_axes) + find_moved_blocked_axes(source)
+    if fixed:
+        return _open_inputs(request.with_roles(fixed_axes=(*roles.fixed_axes, *fixed)))
     return source
 
 
-def _select_format_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of `open_source` that belong to the `Options` of a format."""
-    return {key: value for key, value in arguments.items() if key not in _COMMON_KEYS}
-
-
-def _open_side(paths: Sequence[Path], others: Sequence[Path], given: Mapping[str, Any]) -> Source:
+def _open_side(request: ReadRequest, others: Sequence[Path]) -> Source:
     """Open inputs or labels, without the options that only the other files' format has."""
-    with together(given.get("context"), "pairing the files"):
-        foreign = list_options(others[0]) - list_options(paths[0])
-        if are_tables(paths):
-            is_table_format = given.get("format") in list_formats(paths[0])
-            foreign |= {"channels"} if is_table_format else {"channels", "format"}
-    return open_source(paths, **{key: given[key] for key in given.keys() - foreign})
+    first = request.paths[0]
+    with together(request.context, "pairing the files"):
+        foreign = list_options(others[0]) - list_options(first)
+        options = {key: value for key, value in request.options.items() if key not in foreign}
+        request = replace(request, options=options)
+        if are_tables(request.paths):
+            format = request.format if request.format in list_formats(first) else None
+            request = replace(request, format=format, channels=None)
+    return open_request(request)
 
 
-def _open_inputs(
-    request: ReadRequest, channels: Channels | None, context: Context | None
-) -> Source:
+def _open_inputs(request: ReadRequest) -> Source:
     """Choose and run the importer, and apply the roles and the plan to its source. Collective."""
     paths = request.paths
     roles = request.roles
     plan = roles.plan
+    channels = request.channels
+    context = request.context
     results = find_results(paths[0])
     where = name_files(paths)
     if not (request.format or request.options or results) and holds_dataset(paths[0]):
@@ -162,7 +158,7 @@ def _open_inputs(
             roles = replace(roles, labels=(*roles.labels, *marked))
         check_roles(roles, where)
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
-    source = _import(importer, replace(request, roles=roles), options, context)
+    source = _import(importer, replace(request, roles=roles), options)
     with together(context, f"opening {where}"):
         source = keeping_first(source) if roles.in_place else source
         roles = with_field_names(roles, source)
@@ -199,12 +195,11 @@ def _find_files(request: ReadRequest) -> Sequence[Path]:
     return [file for path in paths for file in list_folder_files(path, names, wanted)]
 
 
-def _import(
-    importer: type[Importer], request: ReadRequest, options: Section, context: Context | None
-) -> Source:
+def _import(importer: type[Importer], request: ReadRequest, options: Section) -> Source:
     """Run the importer, or the importer of each table's format. Collective."""
     paths = request.paths
     roles = request.roles
+    context = request.context
     files = [*paths, *roles.label_files]
     may_mix = not (request.format or request.options.get("text") or request.options.get("template"))
     several = choose_table_importers(files, importer, options) if may_mix else []
@@ -320,38 +315,29 @@ def _note_undecoded(source: Source, plan: ReadingPlan) -> Source:
     return replace(source, plan=source.plan and structs.replace(source.plan, undecoded=has_effect))
 
 
-def open_tables(
-    paths: Sequence[Path],
-    *,
-    known: Mapping[str, Reference],
-    features: Sequence[str] = (),
-    label: Sequence[str] = (),
-    format: str | None = None,
-    plan: ReadingPlan = OPEN,
-    **options: Any,
-) -> list[TableFile]:
-    """Open each file as a table with all its columns, on this rank only; see `open_source`.
+def open_tables(paths: Sequence[Path], **arguments: Any) -> list[TableFile]:
+    """Open each file as a table with all its columns, on this rank only; see `parse_request`.
 
     Raises:
         DataError: A file is unreadable or not a table.
     """
-    importers = choose_importers(paths, format=format, **options)
-    roles = Roles(tuple(features), tuple(label), known=known, plan=plan)
+    request = parse_request(paths, **arguments)
+    given = request.roles
+    roles = Roles(given.features, given.labels, known=given.known, plan=given.plan)
     return [
         importer.table([path], roles, settings, None)
-        for path, (importer, settings) in zip(paths, importers, strict=True)
+        for path, (importer, settings) in zip(paths, choose_importers(request), strict=True)
     ]
 
 
-def choose_importers(
-    paths: Sequence[Path], *, format: str | None = None, **options: Any
-) -> list[tuple[type[TableImporter], Section]]:
-    """Return the table importer and its options for each file; see `open_source`.
+def choose_importers(request: ReadRequest) -> list[tuple[type[TableImporter], Section]]:
+    """Return the table importer and its options for each file.
 
     Raises:
         DataError: A file holds no table.
     """
-    first, settings = choose_importer(paths, format, _select_format_options(options))
+    paths = request.paths
+    first, settings = choose_importer(paths, request.format, request.options)
     if not issubclass(first, TableImporter):
         raise DataError(
             "holds no table, so predictions cannot be joined to its rows",
@@ -359,5 +345,5 @@ def choose_importers(
             option="--join",
             remedy="remove --join: predictions are identified by their sample index",
         )
-    several = choose_table_importers(paths, first, settings) if not format else []
+    several = choose_table_importers(paths, first, settings) if not request.format else []
     return several or [(first, settings)] * len(paths)

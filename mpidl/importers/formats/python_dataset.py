@@ -14,8 +14,8 @@ from mpidl.data.custom.dataset import CustomDataset, value_to_array
 from mpidl.data.custom.hashes import sample_leaves
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.sources.axes import seems_first
-from mpidl.data.sources.channels import Channels, channels_last
-from mpidl.data.sources.source import Roles, Source, gather_ranks
+from mpidl.data.sources.channels import channels_last
+from mpidl.data.sources.source import Channels, Roles, Source, gather_ranks
 from mpidl.errors import DataError
 from mpidl.importers.common.labels import real_labels, without_missing
 from mpidl.importers.common.samples import TEXT, ValueType, source_of_samples

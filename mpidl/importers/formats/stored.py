@@ -19,10 +19,10 @@ from mpidl.data.schema.field import Field, FieldMetadata, is_cut
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.manifest import holds_dataset
 from mpidl.data.schema.plan import OPEN, Role, SeriesPlan
-from mpidl.data.sources.channels import Channels, channels_last
+from mpidl.data.sources.channels import channels_last
 from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds
 from mpidl.data.sources.layout.places import SourcePlaces
-from mpidl.data.sources.source import NO_ROLES, Roles, Source, name_files
+from mpidl.data.sources.source import NO_ROLES, Channels, Roles, Source, name_files
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.verification import ChecksumPolicy

@@ -14,7 +14,7 @@ from mpidl.data.schema.grid_comparison import TRAINING_DATA
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
 from mpidl.data.sources.selection import without_fields
-from mpidl.data.sources.source import Source, name_files
+from mpidl.data.sources.source import ReadRequest, Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError
 from mpidl.importers.common.aligning import align_with_model
@@ -39,7 +39,7 @@ def holds_table(paths: Sequence[Path], trained: StepData, options: Options) -> b
 
         return bool(find_tables(paths[0]))
     try:
-        choose_importers(paths[:1], format=options.get("format"))
+        choose_importers(ReadRequest(paths[:1], format=options.get("format")))
     except DataError:
         return False
     return True

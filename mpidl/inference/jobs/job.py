@@ -29,7 +29,7 @@ from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
 from mpidl.comm.objects import largest
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
-from mpidl.importers.formats import choose_importers, open_tables
+from mpidl.importers.formats import choose_importers, open_tables, parse_request
 from mpidl.importers.opener.calling import OpeningStoppedError
 from mpidl.inference.inputs.datasets import DataChoice
 from mpidl.inference.inputs.entrance import ModelOpener, watch_ranges
@@ -262,7 +262,7 @@ class PredictionJob:
                 chosen = replace(settings, source={**settings.source, "label_files": labels})
                 self._open_work = WorkChooser(self.predictor, chosen, self.context)
         if settings.join:
-            check = partial(choose_importers, paths, **settings.source)
+            check = partial(choose_importers, parse_request(paths, **settings.source))
             self.context.on_root(check, "checking --join")
         return paths
 
