@@ -9,12 +9,11 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
 from mpidl.data.schema.description import FieldSlice, SampleBlocks, block_key
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Packing
-from mpidl.data.sources.source import Source, gather_ranks
+from mpidl.data.sources.source import Source
 
 Dtypes = Mapping[str, np.dtype[Any]]
 
@@ -26,14 +25,6 @@ def describe_joined(
     if stored is not None:
         stored = structs.replace(stored, alignments=joined.alignments)
     return {"grid": joined.common, "joined": joined, "slice": stored, "blocks": blocks}
-
-
-def gather_joined(local: JoinedGrid, context: Context | None) -> JoinedGrid:
-    """Return the grids that all ranks have compared. Collective."""
-    joined, *others = gather_ranks(context, local, JoinedGrid)
-    for other in others:
-        joined.merge(other)
-    return joined
 
 
 def find_common_dtypes(files: Sequence[Mapping[str, Packing]]) -> Dtypes:

@@ -26,7 +26,7 @@ def list_folder_files(path: Path, names: Sequence[str], format: str | None) -> l
     Raises:
         DataError: The folder has several kinds of data, and no option chooses one.
     """
-    from mpidl.importers.hdf5.samples import NETCDF_SUFFIXES, SUFFIXES, list_hdf5_files
+    from mpidl.importers.hdf5.paths import NETCDF_SUFFIXES, SUFFIXES, list_hdf5_files
 
     with reading(path):
         entries = sorted(path.iterdir()) if path.is_dir() else []

@@ -13,15 +13,10 @@ from typing import Any, NamedTuple, TypeVar
 
 from mpidl.base.files import reading
 from mpidl.base.messages import MessageText, Option, list_names
-from mpidl.data.schema.column_units import check_units
 from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
-from mpidl.data.schema.grid import FieldGrid
-from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.packing import Packing
-from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
-from mpidl.data.schema.projection import OF_PROJECTION, projection_error
+from mpidl.data.schema.plan import ArrayPlan
 from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
-from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import (
     DAMAGED,
     describe_group,
@@ -31,8 +26,6 @@ from mpidl.data.sources.hdf5_attributes import (
     reference_system,
 )
 from mpidl.data.sources.questions import or_opener
-from mpidl.data.sources.source import Roles
-from mpidl.data.storage.arrays.unwritten import UnwrittenRows, find_unwritten
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import (
     USE_PYTHON,
@@ -42,7 +35,6 @@ from mpidl.data.storage.hdf5 import (
     kind_of,
     open_file,
     stored_dtype,
-    trusted_dataset,
 )
 from mpidl.errors import DataError, Reason, nearest, os_words, with_reason
 
@@ -56,7 +48,7 @@ EXOTIC = f"its HDF5 type is not supported; {USE_PYTHON}"
 _ARRAY_AND_COMPLEX = (h5py.h5t.ARRAY, 11)  # classes of types; older HDF5 lacks H5T_COMPLEX
 RECORDS = "a compound type: it or its members are read if --feature names their full path"
 PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
-_NAME_FIELDS = MessageText(Option("--feature"), " and ", Option("--label"), f"; {PER_SAMPLE}")
+NAME_FIELDS = MessageText(Option("--feature"), " and ", Option("--label"), f"; {PER_SAMPLE}")
 _LOOK = "'mpidl look' lists the datasets and members, and suggests a command"
 SCALAR = "no first axis"
 
@@ -82,10 +74,6 @@ class Hdf5Variable:
     meaning: dict[str, float | str] = field(default_factory=dict)
     dimensions: tuple[str, ...] = ()
 
-    def lacking(self, missing: Sequence[str]) -> Hdf5Variable:
-        """Return a copy that also treats these values as missing."""
-        return dataclasses.replace(self, packing=self.packing.lacking(missing))
-
     @property
     def is_map(self) -> bool:
         """Return whether the first axis is a spatial or channel axis, not the sample axis."""
@@ -94,11 +82,6 @@ class Hdf5Variable:
     @property
     def samples(self) -> int:
         return self.layout.shape[0]
-
-    @property
-    def kind(self) -> tuple[str, tuple[int, ...]]:
-        """Return the dtype and the sample shape, which must be equal in all files."""
-        return self.dtype, self.layout.shape[1:]
 
     @property
     def units(self) -> str | None:
@@ -113,11 +96,6 @@ class Hdf5Variable:
             "fill": self.packing.fill if packed or self.packing.unpacked is None else None,
             "fits_float32": self.packed and self.packing.fits_float32,
         }
-
-    @property
-    def stands_for(self) -> dict[str, float | str]:
-        """Return the attributes that must be equal in all files."""
-        return {**self.meaning, "missing values": str(self.packing.marks)}
 
     @property
     def packed(self) -> bool:
@@ -136,97 +114,6 @@ class FileListing(NamedTuple):
     def paths(self) -> list[str]:
         """Return the paths of all HDF5 datasets, usable or not."""
         return [*self.variables, *self.left_out]
-
-
-@dataclass(frozen=True)
-class ExaminedFile:
-    """The HDF5 datasets of one file that can be used as fields, found without reading the data.
-
-    Attributes:
-        path: Absolute path.
-        variables: The variable of each field.
-        paths: The HDF5 path of each field.
-        left_out: For each unusable HDF5 dataset, the reason.
-        unwritten: The samples that were never written, by HDF5 path.
-        columns: The HDF5 datasets with one number per sample by path, fields or not.
-        arrays: The paths of all numeric HDF5 datasets.
-        grids: The grids of the fields, by HDF5 path.
-        others: The HDF5 paths of the fields whose samples need not be their rows.
-    """
-
-    path: Path
-    variables: dict[str, Hdf5Variable]
-    paths: dict[str, str]
-    left_out: dict[str, str]
-    unwritten: dict[str, UnwrittenRows]
-    columns: dict[str, Hdf5Variable]
-    arrays: tuple[str, ...]
-    grids: dict[str, FieldGrid]
-    others: frozenset[str]
-
-    @property
-    def samples(self) -> int:
-        return next(iter(self.variables.values())).samples
-
-    def called(self, names: Mapping[str, str]) -> ExaminedFile:
-        """Return a copy with fields renamed; `names` maps HDF5 paths to new names."""
-        new = {name: names.get(path) or name for name, path in self.paths.items()}
-        return dataclasses.replace(
-            self,
-            variables={new[name]: variable for name, variable in self.variables.items()},
-            paths={new[name]: path for name, path in self.paths.items()},
-        )
-
-    def lacking(self, specified: ReadingPlan) -> ExaminedFile:
-        """Return a copy that also treats the values listed in `specified` as missing."""
-        variables = {
-            name: var.lacking(specified.missing_in(name)) for name, var in self.variables.items()
-        }
-        return dataclasses.replace(self, variables=variables)
-
-
-def examine(path: Path, wanted: Sequence[str], others: Sequence[str] = ()) -> ExaminedFile:
-    """Return the fields of a file, reading at most a few of its rows.
-
-    Args:
-        wanted: Names or paths of HDF5 datasets whose rows are the samples. If neither these nor
-            `others` are given, all such HDF5 datasets are fields.
-        others: Names or paths of HDF5 datasets that have another sample axis, or none.
-
-    Raises:
-        DataError: The file is unreadable, lacks a wanted HDF5 dataset, or has mismatched lengths.
-    """
-    path = absolute_path(path)
-    with reading(path), open_file(path) as file:
-        usable, left_out = _list_members(file, path, ())
-        usual = [name for name, var in usable.items() if not (var.coordinate or var.is_map)]
-        chosen = choose_datasets(usable, left_out, wanted or (() if others else usual), path)
-        further = choose_datasets(usable, left_out, others, path)
-        maps = {n: var for n, var in usable.items() if var.is_map and not var.coordinate}
-        left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
-        if chosen or not further:
-            _check_lengths(chosen, maps, path)
-        chosen |= further
-        datasets = {name: trusted_dataset(file, name, path) for name in chosen}
-        arrays = {name: (item, None if name in further else 0) for name, item in datasets.items()}
-        unwritten = {
-            name: find_unwritten(item, path, axis, list(arrays.values()))
-            for name, (item, axis) in arrays.items()
-        }
-        grids = {name: read_hdf5_grid(item, path) for name, item in datasets.items()}
-    names = field_names(chosen)
-    rows = next(iter(chosen.values())).samples
-    return ExaminedFile(
-        path,
-        dict(zip(names, chosen.values(), strict=True)),
-        dict(zip(names, chosen, strict=True)),
-        left_out,
-        unwritten,
-        {name: variable for name, variable in usable.items() if variable.layout.shape == (rows,)},
-        tuple(usable),
-        grids,
-        frozenset(further),
-    )
 
 
 def absolute_path(path: Path) -> Path:
@@ -252,59 +139,16 @@ def list_variables(
         DataError: The file cannot be read.
     """
     with reading(path), open_file(path) as file:
-        return _list_members(file[group] if group else file, path, skipped)
-
-
-def _list_members(
-    group: h5py.Group, path: Path, skipped: Collection[str]
-) -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
-    known = dict(_walk(group, path, skipped))
+        known = dict(_walk(file[group] if group else file, path, skipped))
     return (
         {name: entry for name, entry in known.items() if isinstance(entry, Hdf5Variable)},
         {name: entry for name, entry in known.items() if isinstance(entry, str)},
     )
 
 
-def _check_lengths(
-    chosen: Mapping[str, Hdf5Variable], maps: Mapping[str, Hdf5Variable], path: Path
-) -> None:
-    """Check that there is at least one field and that all have the same number of samples."""
-    whole = [name for name in chosen or maps if name in maps]
-    if whole and len(whole) == len(chosen or maps):
-        raise DataError(
-            f"the first axis of {whole[0]!r} must be time or samples, but its axes are "
-            f"{maps[whole[0]].plan.why}",
-            file=path,
-            column=whole[0],
-            remedy=or_opener(
-                "if each file is one sample, add --sample-per file; or name the sample "
-                "dimension with --dim",
-                "stack the dimensions",
-            ),
-        )
-    if not chosen:
-        raise DataError(
-            "has no numeric HDF5 datasets that could be fields",
-            file=path,
-            remedy=or_opener(
-                "check the path; see what it holds with h5dump -H; tables of named columns are "
-                "copied by 'mpidl shard'",
-                "extract the arrays",
-            ),
-        )
-    lengths = {name: variable.samples for name, variable in chosen.items()}
-    if len(set(lengths.values())) > 1:
-        is_ragged = any(f"{name}_index" in lengths for name in lengths)
-        ragged = f"; for ragged arrays with an _index, {USE_PYTHON}" if is_ragged else ""
-        shown = list_names([f"{name} ({count:,})" for name, count in lengths.items()])
-        raise DataError(
-            "its datasets have different lengths along the first axis, which counts the samples: "
-            f"{shown}",
-            file=path,
-            remedy=or_opener(
-                "name those to use with " + _NAME_FIELDS + ragged, "give the arrays one sample axis"
-            ),
-        )
+def list_file(path: Path) -> FileListing:
+    """Return a file with its result of `list_variables`."""
+    return FileListing(path, *list_variables(path))
 
 
 def _writable_in_json(text: str) -> bool:
@@ -454,107 +298,3 @@ def field_names(paths: Collection[str]) -> list[str]:
         short if counts[short] == 1 else path.replace("/", ".")
         for short, path in zip(last, paths, strict=True)
     ]
-
-
-def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str], roles: Roles) -> None:
-    """Raise a `DataError` if a file's fields differ from the first file's.
-
-    The shapes of `ExaminedFile.others` are not compared, because they may be transposed.
-
-    Args:
-        unpacked: Fields that each file unpacks with its own scale, offset and missing values.
-    """
-    first = files[0]
-    for file in files:
-        for name in {**first.variables, **file.variables}:
-            ours, other = first.variables.get(name), file.variables.get(name)
-            has_rows = first.paths.get(name) not in first.others
-            if not (
-                ours
-                and other
-                and (ours.dtype == other.dtype or name in unpacked)
-                and (ours.kind[1] == other.kind[1] or not has_rows)
-            ):
-                words = [
-                    "no such field" if var is None else f"{var.dtype}{list(var.kind[1])}"
-                    for var in (other, ours)
-                ]
-                raise DataError(
-                    f"{name!r} is {words[0]} here, but {words[1]} in {first.path}",
-                    file=file.path,
-                    column=name,
-                    remedy=or_opener(
-                        "only index files of one kind together; name their common fields with "
-                        + _NAME_FIELDS,
-                        "convert the arrays",
-                    ),
-                )
-            ignored = {*UNPACKED, "missing values"} if name in unpacked else set()
-            if ours.units and other.units:
-                places = str(file.path), str(first.path)
-                same = roles.plan.same_units
-                check_units({name: other.units}, {name: ours.units}, *places, "array", same)
-                ignored.add("units")
-            if roles.by_position:
-                ignored |= {k for k in ours.meaning | other.meaning if k.endswith(OF_PROJECTION)}
-            _check_meaning(name, ours, other, (first.path, file.path), ignored)
-
-
-def _check_meaning(
-    name: str, ours: Hdf5Variable, other: Hdf5Variable, paths: tuple[Path, Path], ignored: set[str]
-) -> None:
-    """Check that a variable has the same units, grid, scale and offset as in the first file."""
-    for key in {**ours.stands_for, **other.stands_for}:
-        here, there = other.stands_for.get(key), ours.stands_for.get(key)
-        if here != there and key not in ignored:
-            if key.endswith(OF_PROJECTION):
-                places = str(paths[1]), str(paths[0])
-                raise projection_error(key, (here, there), *places, BY_POSITION)
-            raise DataError(
-                f"the attribute {key} of {name!r} is {here!r:.80} here, but {there!r:.80} in "
-                f"{paths[0]}",
-                file=paths[1],
-                column=name,
-                remedy=or_opener(
-                    "convert the files to the same units, grid and packing, or index each "
-                    "separately",
-                    "convert the values",
-                ),
-            )
-
-
-def doubt_rows(files: Sequence[ExaminedFile], plan: ReadingPlan) -> list[str]:
-    """Return a note if each file or group, and not each row, looks like it is one sample."""
-    first = files[0]
-    variables = first.variables
-    named = (var.plan.axes or plan.array(name).axes for name, var in variables.items())
-    if plan.axes or any(axes[0] != "other" for axes in named if axes):
-        return []
-    name, variable = next(iter(variables.items()))
-    taken = f"each of the {variable.samples:,} rows of {first.paths[name]!r} is a sample; if each"
-    if max(Counter(path.rpartition("/")[2] for path in first.paths.values()).values()) > 1:
-        return [f"{taken} group is one sample, add --sample-per group (else --sample-per row)"]
-    no_column = all(len(var.layout.shape) > 1 for var in variables.values())
-    if len(files) > 1 and (no_column or SCALAR in first.left_out.values()):
-        return [
-            f"{taken} file is one sample, add --sample-per file (else --sample-per row); "
-            "--axes names the axes"
-        ]
-    return []
-
-
-def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
-    """Return a note if variables that are read in place have a `scale_factor` or `add_offset`."""
-    packed = [name for name, variable in variables.items() if variable.packed]
-    note = (
-        f"{', '.join(packed)}: stored as packed numbers (scale_factor, add_offset), and read as "
-        "they are stored; normalized inputs are the same, but predicted values are not in the "
-        "units of the file"
-    )
-    return [note] if packed else []
-
-
-def note_left_out(file: ExaminedFile, used: Collection[str]) -> list[str]:
-    """Return a note on the HDF5 datasets that cannot be fields, except for those in `used`."""
-    left = [f"{name} ({why})" for name, why in file.left_out.items() if name not in used]
-    return [f"cannot be fields: {list_names(left, 8)}"] if left else []

@@ -9,45 +9,34 @@ from pathlib import Path
 
 from mpidl.base.files import reading
 from mpidl.comm.context import Context, together
-from mpidl.data.sources.axes import read_axes, sample_axis
 from mpidl.data.sources.source import (
     LABEL_NAMES,
     Importer,
     ReadRequest,
     Roles,
     Source,
+    name_files,
     reject_repeated_files,
 )
 from mpidl.data.storage.hdf5 import is_hdf5, open_file
-from mpidl.errors import DataError, Reason, find_reason
-from mpidl.importers.common.array_files import PartOptions
+from mpidl.errors import DataError
+from mpidl.importers.common.array_files import PartOptions, divide_names
 from mpidl.importers.formats.sample_list import is_sample_list
 from mpidl.importers.formats.tabular import Hdf5TableImporter
-from mpidl.importers.hdf5.arrays import (
-    find_array_plan,
+from mpidl.importers.hdf5.by_name import resolve_names
+from mpidl.importers.hdf5.by_rows import (
     find_string_labels,
-    has_inner_sample_axis,
+    has_turned_arrays,
     is_one_sample,
-    open_hdf5_arrays,
-    select_datasets,
+    list_usual,
+    resolve_rows,
 )
-from mpidl.importers.hdf5.discovery import (
-    NO_NUMBERS,
-    SCALAR,
-    FileListing,
-    list_variables,
-    match_paths,
-)
-from mpidl.importers.hdf5.parts import select_named_part
-from mpidl.importers.hdf5.paths import Hdf5Files
-from mpidl.importers.hdf5.samples import (
-    SUFFIXES,
-    Hdf5Samples,
-    SamplePer,
-    is_variable_length,
-    list_hdf5_files,
-)
-from mpidl.importers.hdf5.slices import open_slices
+from mpidl.importers.hdf5.by_sample import resolve_samples
+from mpidl.importers.hdf5.discovery import NO_NUMBERS, SCALAR, FileListing, list_file, match_paths
+from mpidl.importers.hdf5.layout import Hdf5Layout, SamplePer, find_sample_axis
+from mpidl.importers.hdf5.lists import is_variable_length
+from mpidl.importers.hdf5.paths import SUFFIXES, Hdf5Files, list_hdf5_files
+from mpidl.importers.hdf5.source import open_layout
 
 
 class Hdf5Options(PartOptions, frozen=True):
@@ -102,61 +91,42 @@ class Hdf5Importer(Importer):
         options: Hdf5Options,
         context: Context | None = None,
     ) -> Source:
+        tables = [path for path in paths if is_sample_list(path)]
         with together(context, f"opening {paths[0]}"):
-            if len(paths) > 1:
-                reject_repeated_files(list_hdf5_files([p for p in paths if not is_sample_list(p)]))
-            per = options.sample_per
-            is_sliced = needs_slices(paths, (*roles.features, *roles.labels))
-            is_sliced = is_sliced or any(map(is_sample_list, paths))
-            is_sliced = is_sliced or (per is None and _has_file_of_strings(paths, roles))
-            if not is_sliced and per not in ("file", "group"):
-                first = FileListing(paths[0], *list_variables(paths[0]))
-                per = _separate_samples(first, roles, rows=per == "row")
-                if per is None and (sliced := _roles_of_slices(first, roles)):
-                    roles = sliced
-                elif per is None and (source := _open_uniform(paths, first, roles, options)):
-                    return source
-            if options.part is not None:
-                what = "--part needs arrays with names such as x_train and x_test"
-                remedy = "omit --part, and name only the files of that part"
-                raise DataError(what, option="--part", remedy=remedy)
-        if is_sliced or per is None:
-            return open_slices(paths, roles, per, context, is_decided=bool(options.sample_per))
-        return Hdf5Samples(paths, per, roles, context).source(context)
+            files = Hdf5Files(list_hdf5_files([path for path in paths if path not in tables]))
+            reject_repeated_files(files.paths if len(paths) > 1 else ())
+        with closing(files):
+            return open_layout(_resolve(files, tables, roles, options, context), context)
 
 
-def _open_uniform(
-    paths: Sequence[Path], first: FileListing, roles: Roles, options: Hdf5Options
-) -> Source | None:
-    """Open arrays of one shape. Return None if only `open_slices` can join the files."""
-    split = select_named_part(first, roles, options.part)
-    roles = split.roles
-    try:
-        return open_hdf5_arrays(
-            paths, first, split, options.part, is_decided=bool(options.sample_per)
-        )
-    except DataError as error:
-        is_named = roles.features or roles.only_labels
-        if is_named and (roles.pads or _are_transposed(paths, roles, error)):
-            return None
-        raise
-
-
-def _are_transposed(paths: Sequence[Path], roles: Roles, error: DataError) -> bool:
-    """Return whether `error` may be due to files with their dimensions in different orders."""
-    if roles.by_position or find_reason(error) == Reason.NO_DATASET:
-        return False  # files with different variables are opened apart, and merged
-    orders: dict[tuple[str, frozenset[str]], tuple[str, ...]] = {}
-    for path in paths:
-        variables = list_variables(path)[0]
-        for given in (*roles.features, *roles.labels):
-            matches = match_paths(given, variables)
-            if not matches:
-                return False
-            names = variables[matches[0]].dimensions
-            if orders.setdefault((given, frozenset(names)), names) != names:
-                return True
-    return False
+def _resolve(
+    files: Hdf5Files,
+    tables: Sequence[Path],
+    roles: Roles,
+    options: Hdf5Options,
+    context: Context | None,
+) -> Hdf5Layout:
+    """Return the HDF5 datasets and the axes that the options mean. Collective."""
+    per = options.sample_per
+    with together(context, f"opening {name_files(files.paths)}"):
+        is_named = bool(tables) or any(map(files.needs_slices, (*roles.features, *roles.labels)))
+        is_named = is_named or (per is None and _has_separate_labels(files, roles))
+        if not is_named and per in (None, "row"):
+            first = list_file(Path(files.paths[0]))
+            if separate := _find_separate_samples(first, roles, has_rows=per == "row"):
+                per = separate
+            elif named := _name_all_fields(first, roles):
+                roles = named
+                is_named = True
+            else:
+                return resolve_rows(files, first, roles, per, options.part)
+        if options.part is not None:
+            what = "--part needs arrays with names such as x_train and x_test"
+            remedy = "omit --part, and name only the files of that part"
+            raise DataError(what, option="--part", remedy=remedy)
+    if is_named or per is None:
+        return resolve_names(files, tables, roles, per, context)
+    return resolve_samples(files, roles, per, context)
 
 
 def needs_slices(paths: Sequence[Path], names: Sequence[str]) -> bool:
@@ -168,100 +138,97 @@ def needs_slices(paths: Sequence[Path], names: Sequence[str]) -> bool:
     return False
 
 
-def _roles_of_slices(first: FileListing, roles: Roles) -> Roles | None:
-    """Return roles that name all fields, if some array does not have its samples first."""
-    path, variables, left_out = first
-    scalars = [name for name, reason in left_out.items() if reason == SCALAR]
-    labels = [match for name in roles.labels for match in match_paths(name, variables)]
-    named = [match for name in roles.features for match in match_paths(name, variables)]
-    usual = [
-        name
-        for name, variable in variables.items()
-        if not variable.coordinate and find_array_plan(name, roles).kind != "drop"
-    ]
+def _find_axis(file: FileListing, path: str, roles: Roles) -> int | None:
+    variable = file.variables[path]
+    count = len(variable.layout.shape)
+    return find_sample_axis([path], count, variable.plan, roles, file.path, is_whole=False)[1]
 
-    def find_axis(name: str) -> int | None:
-        variable = variables[name]
-        short = name.rpartition("/")[2]
-        plan = read_axes(short, len(variable.layout.shape), roles.plan, str(path)) or variable.plan
-        return sample_axis(plan.axes) if plan.axes else 0
 
+def _name_all_fields(first: FileListing, roles: Roles) -> Roles | None:
+    """Return roles that name all fields, if only `resolve_names` can pair these arrays."""
     if roles.features:
-        has_scalar = any(
-            match_paths(n, scalars) and not match_paths(n, variables)
-            for n in (*roles.features, *roles.labels)
-        )
-        axes = [find_axis(name) for name in (*named, *labels)]
-        is_turned = any(axis != 0 for axis in axes)
-        is_needed = (
-            roles.in_place or (any(axes) and bool(roles.labels)) or None in axes[len(named) :]
-        )
-        dimensions = [(variables[name].dimensions, find_axis(name)) for name in named]
-        shared = {names[axis] for names, axis in dimensions if names and axis is not None} - {""}
-        is_needed |= any(axis is None and shared & {*names} for names, axis in dimensions)
-        has_inner_rows = any(variables[name].is_map and find_axis(name) for name in named)
-        is_needed |= has_inner_rows and not has_inner_sample_axis(path, variables, roles)
-        return roles if has_scalar or (is_turned and is_needed) else None
-    if roles.only_labels and any(map(find_axis, labels)):
+        return roles if _needs_pairing(first, roles) else None
+    variables = first.variables
+    labels = [match for name in roles.labels for match in match_paths(name, variables)]
+    axes = {path: _find_axis(first, path, roles) for path in variables}
+    if roles.only_labels and any(axes[path] for path in labels):
         return roles
     trained = tuple(roles.known)
-    if (
-        roles.plan.arrays
-        and all(name in variables and variables[name].plan.axes for name in trained)
-        and any(map(find_axis, trained))
-    ):
+    has_names = all(name in variables and variables[name].plan.axes for name in trained)
+    if roles.plan.arrays and has_names and any(axes[name] for name in trained):
         targets = tuple(name for name in roles.training.labels if name in variables)
         return replace(roles, features=trained, labels=roles.labels or targets)
-    is_turned = roles.in_place and select_datasets(first, replace(roles, known={}), None).is_turned
-    if not is_turned and all(find_axis(name) is not None for name in labels):
+    usual = list_usual(first, roles)
+    is_turned = roles.in_place and has_turned_arrays(first, roles) and not divide_names(usual)
+    if not is_turned and all(axes[path] is not None for path in labels):
         return None
-    labels = labels or [name for name in usual if name.rpartition("/")[2].lower() in LABEL_NAMES]
+    labels = labels or [path for path in usual if path.rpartition("/")[2].lower() in LABEL_NAMES]
     features = [
-        name
-        for name in usual
-        if name not in labels and find_axis(name) is not None
-        if variables[name].layout.shape[1:] or "float" in variables[name].dtype
+        path
+        for path, variable in usual.items()
+        if path not in labels and axes[path] is not None
+        if variable.layout.shape[1:] or "float" in variable.dtype
     ]
     return replace(roles, features=tuple(features), labels=roles.labels or tuple(labels))
 
 
-def _separate_samples(first: FileListing, roles: Roles, *, rows: bool) -> SamplePer | None:
-    """Return "row" or "file" if samples must be read one at a time, and are rows or whole files.
+def _needs_pairing(first: FileListing, roles: Roles) -> bool:
+    """Return whether the named features and labels are more than rows and static features."""
+    variables = first.variables
+    scalars = [path for path, reason in first.left_out.items() if reason == SCALAR]
+    given = (*roles.features, *roles.labels)
+    if any(match_paths(name, scalars) and not match_paths(name, variables) for name in given):
+        return True
+    features, labels = (
+        {path: _find_axis(first, path, roles) for n in names for path in match_paths(n, variables)}
+        for names in (roles.features, roles.labels)
+    )
+    axes = [*features.values(), *labels.values()]
+    if all(axis == 0 for axis in axes):
+        return False
+    if roles.in_place or None in labels.values() or (roles.labels and any(axes)):
+        return True
+    # A feature that looks static may have the dimension of another feature's samples.
+    static = [variables[path].dimensions for path, axis in features.items() if axis is None]
+    for path, axis in features.items():
+        names = variables[path].dimensions
+        if names and axis is not None and names[axis] and any(names[axis] in s for s in static):
+            return True
+    has_inner_rows = any(variables[path].is_map and axis for path, axis in features.items())
+    return has_inner_rows and not has_turned_arrays(first, roles)
 
-    Returns None for the usual case, in which samples are fixed-size rows that are read in ranges.
+
+def _find_separate_samples(first: FileListing, roles: Roles, *, has_rows: bool) -> SamplePer | None:
+    """Return "row" if the rows have strings or lists, and "file" if a file is one sample.
 
     Args:
-        rows: Whether the user has specified that samples are rows.
+        has_rows: Whether the user has specified that samples are rows.
     """
-    path, variables, left_out = first
     given = (*roles.features, *roles.labels)
     named = {match for name in given for match in match_paths(name, first.paths)}
-
-    arrays = {
-        name: variable
-        for name, variable in variables.items()
-        if not variable.coordinate and find_array_plan(name, roles).kind != "drop"
-        if name in named or not roles.features
-    }
-    with reading(path), open_file(path) as file:
-        others = [name for name, reason in left_out.items() if reason == NO_NUMBERS]
-        lists = [name for name in others if is_variable_length(file[name])]
-    dense = any(len(var.layout.shape) > 1 or "float" in var.dtype for var in arrays.values())
-    text = any(name in roles.features for name in others)
-    has_lists = not named.isdisjoint(lists) or (
-        lists and not roles.features and (rows or not dense)
-    )
-    if (text or has_lists) and not roles.in_place:
+    arrays = {p: v for p, v in list_usual(first, roles).items() if p in named or not roles.features}
+    others = [path for path, reason in first.left_out.items() if reason == NO_NUMBERS]
+    with reading(first.path), open_file(first.path) as file:
+        lists = [path for path in others if is_variable_length(file[path])]
+    is_dense = any(len(var.layout.shape) > 1 or "float" in var.dtype for var in arrays.values())
+    has_text = any(path in roles.features for path in others)
+    has_lists = not named.isdisjoint(lists)
+    has_lists |= bool(lists) and not roles.features and (has_rows or not is_dense)
+    if (has_text or has_lists) and not roles.in_place:
         return "row"
-    whole = [is_one_sample(name, variable, roles, path) for name, variable in arrays.items()]
-    undecided = None in whole and (not roles.known or roles.training.unplanned)
-    return "file" if any(whole) and False not in whole and not (rows or undecided) else None
+    whole = [is_one_sample(first, path, roles) for path in arrays]
+    is_undecided = None in whole and (not roles.known or roles.training.unplanned)
+    return "file" if any(whole) and False not in whole and not (has_rows or is_undecided) else None
 
 
-def _has_file_of_strings(paths: Sequence[Path], roles: Roles) -> bool:
-    """Return whether the first or last file has string labels and no numbers."""
-    ends = (paths[0], paths[-1]) if roles.features and len(paths) > 1 else ()
-    listed = (
-        FileListing(path, *list_variables(path)) for path in ends if roles.labels and path.is_file()
-    )
-    return any(not file.variables and find_string_labels(file, roles.labels) for file in listed)
+def _has_separate_labels(files: Hdf5Files, roles: Roles) -> bool:
+    """Return whether the first or last file has only labels, which `merge_sources` cannot join."""
+    if not (roles.features and roles.labels and len(files.paths) > 1):
+        return False
+    for path in (files.paths[0], files.paths[-1]):
+        file = list_file(Path(path))
+        if not file.variables and find_string_labels(file, roles.labels):
+            return True
+        if roles.pads and not any(match_paths(name, file.paths) for name in roles.features):
+            return any(match_paths(name, file.paths) for name in roles.labels)
+    return False

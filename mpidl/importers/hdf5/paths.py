@@ -12,12 +12,23 @@ from typing import Any, NamedTuple
 from mpidl.base.files import reading
 from mpidl.data.schema.field import plain_name
 from mpidl.data.sources.source import name_files
-from mpidl.data.storage.hdf5 import follow_hard_links, h5py, is_hard_link, is_record, open_file
+from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
+from mpidl.data.storage.hdf5 import (
+    follow_hard_links,
+    h5py,
+    is_hard_link,
+    is_record,
+    kind_of,
+    open_file,
+)
+from mpidl.data.storage.shard_checks import Stamp
 from mpidl.errors import DataError, nearest
 from mpidl.importers.common.file_order import natural_key
 from mpidl.importers.formats.sample_list import SampleList
-from mpidl.importers.hdf5.discovery import list_variables, match_paths
+from mpidl.importers.hdf5.discovery import list_file, match_paths
 
+SUFFIXES = (".h5", ".hdf5", ".hdf")
+NETCDF_SUFFIXES = (".nc", ".nc4")  # of a folder that has none of the others
 MAX_OPEN = 8  # files at a time
 COLUMN = re.compile(r"\{([^{}]+)\}")
 _TEMPLATE = re.compile(r"(?:\{([^{}]+)\}:)?(.*?)(?:\[\{([^{}]+)\}\])?", re.DOTALL)
@@ -46,18 +57,32 @@ class ArrayMatches(NamedTuple):
 
 
 class Hdf5Files:
-    """Looks up paths in some files, without following links. Not thread-safe."""
+    """Looks up paths in some files, without following links. Not thread-safe.
+
+    Attributes:
+        located: By the number of a file, its stamp and the arrays that `remember` has located.
+    """
 
     def __init__(self, paths: Sequence[str]) -> None:
         self.paths = paths
+        self.located: dict[int, tuple[Stamp, dict[str, ArrayHeader]]] = {}
         self._open: OrderedDict[int, Any] = OrderedDict()
 
     def file(self, number: int) -> Any:
         if number not in self._open:
             if len(self._open) == MAX_OPEN:
                 self._open.popitem(last=False)  # h5py closes it with its last object
+            if number not in self.located:
+                with reading(self.paths[number]):
+                    self.located[number] = Stamp.of(Path(self.paths[number])), {}
             self._open[number] = open_file(self.paths[number])
         return self._open[number]
+
+    def remember(self, number: int, path: str, dataset: Any) -> None:
+        """Keep the address of a trusted, contiguous array, so that reading it needs no HDF5."""
+        if dataset.shape and dataset.chunks is None and kind_of(dataset.id) == "numbers":
+            # Only the index of a chunked array is read from the file.
+            self.located[number][1][path] = describe_array(dataset, lambda offset, size: b"")
 
     def close(self) -> None:
         while self._open:
@@ -102,7 +127,7 @@ class Hdf5Files:
         known: list[str] = []
         if not any(self.split(number, path) for number in numbers):
             with suppress(DataError):
-                known = [path for part in list_variables(Path(self.paths[0])) for path in part]
+                known = list_file(Path(self.paths[0])).paths
             path = fitting[0] if len(fitting := match_paths(path, known)) == 1 else path
         if matches := [ArrayMatch(number) for number in numbers if self.split(number, path)]:
             return ArrayMatches(matches, path)
@@ -193,6 +218,24 @@ class Hdf5Files:
                 dataset = self.file(number)[place[0]]
                 return is_record(dataset) and name not in (dataset.dtype.names or ())
         return "/" in name and COLUMN.search(name) is not None
+
+
+def list_hdf5_files(paths: Sequence[Path]) -> list[str]:
+    """Return the files, with each folder replaced by its HDF5 files in natural order."""
+    files = []
+    for path in paths:
+        if not path.is_dir():
+            files.append(str(path))
+            continue
+        with reading(path):
+            entries = list(path.iterdir())
+        names = [str(file) for file in entries if file.suffix.lower() in SUFFIXES]
+        names = names or [str(file) for file in entries if file.suffix.lower() in NETCDF_SUFFIXES]
+        if not names:
+            remedy = f"name the files, or a folder with files {', '.join(SUFFIXES)}"
+            raise DataError("holds no HDF5 files", file=path, remedy=remedy)
+        files += sorted(names, key=natural_key)
+    return files
 
 
 def _split_varying(path: str, varies: Callable[[str], bool]) -> tuple[list[str], str]:

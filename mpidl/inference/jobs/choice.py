@@ -36,7 +36,7 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, MpidlError, Reason, find_reason
 from mpidl.importers.common.aligning import align_others
 from mpidl.importers.formats.stored import describe_stored
-from mpidl.importers.hdf5.samples import SUFFIXES
+from mpidl.importers.hdf5.paths import SUFFIXES
 from mpidl.importers.opener.file import find_results
 from mpidl.importers.opener.function import OpenerChoice
 from mpidl.importers.planning.recall import open_plainly, with_other_arrays

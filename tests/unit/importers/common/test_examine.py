@@ -7,10 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.data.sources.source import NO_ROLES
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from mpidl.importers.hdf5.discovery import check_alike, examine
+from mpidl.importers.formats import open_source
 from tests.support.raising import raises
 
 pytestmark = pytest.mark.ci
@@ -30,10 +29,10 @@ def make(path: Path, place: str, code: int) -> Path:
 @pytest.mark.parametrize("place", ["fields/x", "/", "fields/crs"])
 def test_other_coordinate_reference_systems_are_refused(tmp_path: Path, place: str) -> None:
     codes = {"a.nc": 4326, "b.nc": 4326, "c.nc": 3857}
-    files = [examine(make(tmp_path / name, place, code), []) for name, code in codes.items()]
-    check_alike(files[:2], (), NO_ROLES)
+    files = [make(tmp_path / name, place, code) for name, code in codes.items()]
+    open_source(files[:2], in_place=True)
     with raises(DataError, match="crs.*'PROJCRS", file=tmp_path / "c.nc", column="x"):
-        check_alike(files, (), NO_ROLES)
+        open_source(files, in_place=True)
 
 
 def test_a_grid_mapping_elsewhere_is_not_followed(tmp_path: Path) -> None:
@@ -41,4 +40,4 @@ def test_a_grid_mapping_elsewhere_is_not_followed(tmp_path: Path) -> None:
     with h5py.File(path, "r+") as file:
         del file["fields/crs"]
         file["fields/crs"] = h5py.ExternalLink("b.nc", "/crs")
-    assert list(examine(path, ["fields/x"]).variables) == ["x"]
+    assert list(open_source([path], features=["fields/x"], in_place=True).fields) == ["x"]

@@ -15,7 +15,6 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import DataError
 from mpidl.importers.formats import detect_format, open_source
-from mpidl.importers.hdf5.discovery import examine
 from tests.support.raising import raises
 
 pytestmark = pytest.mark.ci
@@ -184,7 +183,7 @@ def test_latitudes_are_no_samples(tmp_path: Path, first: tuple[str, ...]) -> Non
     np.testing.assert_array_equal(source.read(0, 6)["t"], held["t"])
     (note,) = source.notes
     assert "'time'" in note and "mask" in note
-    assert list(examine(path, []).variables) == ["t"]
+    assert list(open_source([path], in_place=True).fields) == ["t"]
 
 
 def test_a_map_without_time_is_one_sample(tmp_path: Path) -> None:
@@ -195,7 +194,7 @@ def test_a_map_without_time_is_one_sample(tmp_path: Path) -> None:
     assert "one sample" in source.notes[0] and "--dim" in source.notes[0]
     assert open_source(paths[:1], dim="lat").samples == 3, "said is said"
     with raises(DataError, file=paths[0], column="height") as caught:
-        examine(paths[0], [])
+        open_source(paths[:1], features=["height"], sample_per="row")
     assert "--sample-per file" in caught.value.remedy and "--dim" in caught.value.remedy
     (tmp_path / "c.h5").write_bytes(paths[0].read_bytes())
     np.testing.assert_array_equal(open_source([tmp_path / "c.h5"]).read(0, 1)["height"], maps[:1])

@@ -13,7 +13,6 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.importers.formats import open_source
-from mpidl.importers.hdf5.discovery import examine
 from tests.support.raising import raises
 
 xarray = pytest.importorskip("xarray")
@@ -161,7 +160,7 @@ def test_bounds_of_cells_are_no_fields(tmp_path: Path, key: str) -> None:
     source = open_source([path])
     assert source.samples == 4 and list(source.read(0, 1)) == ["t"]
     assert list(open_source([path], features=["time_bnds"]).read(0, 1)) == ["time_bnds"]
-    assert list(examine(path, []).variables) == ["t"]
+    assert list(open_source([path], in_place=True).fields) == ["t"]
 
 
 @pytest.mark.filterwarnings("ignore")  # of format 2

@@ -13,7 +13,6 @@ import pytest
 from mpidl.data.sources.layout.cf_times import to_seconds
 from mpidl.importers.common.series.order import order_steps
 from mpidl.importers.formats import open_source
-from mpidl.importers.hdf5.discovery import examine
 
 pytestmark = pytest.mark.ci
 
@@ -212,7 +211,7 @@ def test_styles(tmp_path: Path, name: str) -> None:
         order = [style.dimensions[letter] for letter in sorted(letters, key="TYXCZ".index)]
         np.testing.assert_allclose(found[field], wanted[field].transpose(*order), rtol=1e-6)
     if name != "names that nobody knows":
-        assert set(examine(tmp_path / "a.nc", []).variables) == set(style.fields)
+        assert set(open_source([tmp_path / "a.nc"], in_place=True).fields) == set(style.fields)
 
 
 def test_a_new_file_gets_the_order_of_the_one_a_model_was_trained_on(tmp_path: Path) -> None:

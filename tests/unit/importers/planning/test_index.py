@@ -298,7 +298,7 @@ def test_links_that_lead_back_and_out(tmp_path: Path, index: Index) -> None:
 
 def test_files_that_do_not_fit_together(tmp_path: Path, index: Index) -> None:
     one, other = make(tmp_path / "a.h5"), make(tmp_path / "b.h5", X.astype(np.float64))
-    with raises(DataError, match=r"float64\[6, 4\].*float32", file=other, column="x"):
+    with raises(DataError, match=r"float64.*float32", file=other, column="x"):
         index(one, other)
     with raises(DataError, match="twice", file=one):
         index(one, one)
