@@ -1,4 +1,4 @@
-"""The job context: MPI start-up, rank placement, and raising errors on all ranks together.
+"""Opens the `Context` of a job: MPI start-up and rank placement.
 
 This module owns the communicators that mpidl takes from a program. It clones them, gives their
 ranks a watchdog, and knows which one is the default.

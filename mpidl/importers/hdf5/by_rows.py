@@ -16,7 +16,7 @@ from mpidl.data.schema.plan import ArrayPlan
 from mpidl.data.sources.axes import SAID, sample_axis
 from mpidl.data.sources.hdf5_attributes import is_placeholder
 from mpidl.data.sources.questions import or_opener
-from mpidl.data.sources.source import Roles
+from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.data.storage.hdf5 import h5py, is_hard_link, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.importers.common.array_files import choose_part, divide_names, with_part_fields
@@ -156,22 +156,36 @@ def _select(first: FileListing, roles: Roles, part: str | None, *, is_turned: bo
         roles = split.roles
         words = find_string_labels(first, roles.labels)
         wanted = [*roles.features, *(label for label in roles.labels if label not in words)]
+        if not (roles.labels or roles.known or roles.in_place or is_turned):
+            wanted += _find_packed_labels(first, wanted, roles)
         return _Selection(
-            roles, wanted, split.fields, split.parts, split.others, split.notes, [*words.values()]
+            roles, wanted, split.fields, split.parts, split.others, split.notes, words.values()
         )
-    words = find_string_labels(first, roles.labels)
+    strings = find_string_labels(first, roles.labels).values()
     usual = list_usual(first, roles)
     parts = divide_names(usual)
     omitted = frozenset(path for path in first.variables if is_dropped(path, roles))
     if not (parts or part):
+        wanted = [path for path, variable in usual.items() if is_turned or not variable.is_map]
         return _Selection(
-            roles, [*usual] if is_turned else [], {}, (), omitted, (), [*words.values()]
+            roles, wanted if is_turned or omitted else [], {}, (), omitted, (), strings
         )
     part, note = choose_part(parts, part, roles.known, str(first.path))
     names = {path: field for field, path in parts[part].items()}
     omitted |= {path for split in parts.values() for path in split.values()} - names.keys()
-    notes = (note,) if note else ()
-    return _Selection(roles, [*names], names, tuple(parts), omitted, notes, [*words.values()])
+    return _Selection(roles, [*names], names, (*parts,), omitted, (note,) if note else (), strings)
+
+
+def _find_packed_labels(first: FileListing, features: Sequence[str], roles: Roles) -> list[str]:
+    """Return the labels by name that have a scale, which a `Column` would ignore."""
+    paths = [path for name in features for path in match_paths(name, first.variables)]
+    shapes = {first.variables[path].layout.shape[:1] for path in paths}
+    return [
+        path
+        for path, variable in list_usual(first, roles).items()
+        if path.lower() in LABEL_NAMES and variable.packing.is_scaled
+        if variable.layout.shape in shapes and not variable.is_map
+    ]
 
 
 def _choose_paths(file: FileListing, selection: _Selection) -> dict[str, str]:
@@ -354,7 +368,7 @@ def _note_absent(files: Hdf5Files, roles: Roles) -> list[str]:
 def _note_left_out(first: FileListing, used: Collection[str]) -> list[str]:
     """Return a note on the HDF5 datasets that cannot be fields, except for those in `used`."""
     maps = (path for path, var in first.variables.items() if var.is_map and not var.coordinate)
-    reasons = first.left_out | dict.fromkeys(maps, "a map without time")
+    reasons = first.left_out | dict.fromkeys(maps, "its first axis is neither time nor samples")
     left = [f"{path} ({why})" for path, why in reasons.items() if path not in used]
     return [f"cannot be fields: {list_names(left, 8)}"] if left else []
 

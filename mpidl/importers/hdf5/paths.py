@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mpidl.base.files import reading
 from mpidl.data.schema.field import plain_name
 from mpidl.data.sources.source import name_files
@@ -82,7 +84,8 @@ class Hdf5Files:
         """Keep the address of a trusted, contiguous array, so that reading it needs no HDF5."""
         if dataset.shape and dataset.chunks is None and kind_of(dataset.id) == "numbers":
             # Only the index of a chunked array is read from the file.
-            self.located[number][1][path] = describe_array(dataset, lambda offset, size: b"")
+            header = describe_array(dataset, lambda offset, size: np.empty(0, np.uint8))
+            self.located[number][1][path] = header
 
     def close(self) -> None:
         while self._open:

@@ -47,7 +47,10 @@ def choose_decoding(layout: Hdf5Layout, name: str, field: SurveyedField) -> Deco
     first = next(iter(variables.values()))
     packings = {index: variable.packing for index, variable in variables.items()}
     is_scaled = roles.unpack and any(packing.is_scaled for packing in packings.values())
+    is_packed = "scale_factor" in roles.known.get(name, {})  # a trained model expects that
+    is_separate = layout.kind is LayoutKind.SEPARATE
     if roles.in_place or layout.kind is LayoutKind.NAMED:
+        is_scaled &= not (is_separate and is_packed)
         _check_alike(layout, name, field, variables, is_decoded=is_scaled)
         known = first.describe(packed=not is_scaled)
         known["fits_float32"] = False
@@ -59,8 +62,10 @@ def choose_decoding(layout: Hdf5Layout, name: str, field: SurveyedField) -> Deco
         return Decoding(np.dtype(np.float32 if is_narrow else np.float64), exact, known)
     # A copy of plain rows keeps their fill values. Other copies get NaN, and keep their precision.
     has_rows = layout.kind is LayoutKind.ROWS and field.arrays.sample_axis is not None
-    is_packed = "scale_factor" in roles.known.get(name, {})  # a trained model expects that
-    is_decoded = not has_rows or (is_scaled and not is_packed)
+    if is_separate:
+        is_decoded = not is_packed
+    else:
+        is_decoded = not has_rows or (is_scaled and not is_packed)
     _check_alike(layout, name, field, variables, is_decoded=is_decoded)
     known = first.describe(packed=is_packed and not is_decoded)
     if not is_decoded and (is_packed or first.packing.unpacked is None):
@@ -68,7 +73,7 @@ def choose_decoding(layout: Hdf5Layout, name: str, field: SurveyedField) -> Deco
     if is_decoded:
         known["fill"] = None
         known["fits_float32"] = has_rows and all(each.fits_float32 for each in packings.values())
-        if layout.kind is not LayoutKind.SEPARATE:
+        if not is_separate:
             known["marks"] = first.packing.marks
     return Decoding(np.result_type(*map(_decoded_dtype, packings.values())), packings, known)
 
@@ -153,7 +158,7 @@ def _check_alike(
 def _list_compared(layout: Hdf5Layout, present: Collection[str], *, is_decoded: bool) -> set[str]:
     """Return those of the `present` attributes that must be equal in all arrays."""
     keys = {*present, MISSING_VALUES}
-    if layout.kind is LayoutKind.SEPARATE and not layout.roles.in_place:
+    if layout.kind is LayoutKind.SEPARATE and is_decoded and not layout.roles.in_place:
         keys &= {"units"}
     elif layout.first is None:  # each sample may be a tile with its own projection
         keys &= {*MEANING, MISSING_VALUES}

@@ -6,6 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.cli.main import main
+from mpidl.data import Reader
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
@@ -130,3 +132,35 @@ def test_a_replaced_file_is_located_again(tmp_path):
     source = open_source(paths)
     write(paths[1], {"before": np.zeros(100), "x": np.full((2, 3), 2.0)})
     assert source.read(2, 4)["x"].tolist() == [[2, 2, 2]] * 2
+
+
+def write_packed_samples(folder):
+    """Return files of different lengths and scales, and their unpacked values."""
+    paths = [write(folder / f"{n}.h5", {"u": np.arange(1, 3 + n, dtype="i2")}) for n in range(3)]
+    for number, path in enumerate(paths):
+        with h5py.File(path, "r+") as file:
+            file["u"].attrs["scale_factor"] = np.float32(number + 0.5)
+    return paths, [(np.arange(1, 3 + n) * (n + 0.5)).tolist() for n in range(3)]
+
+
+def test_separate_samples_are_unpacked_in_place(tmp_path):
+    paths, expected = write_packed_samples(tmp_path)
+    assert not main(["index", *map(str, paths), "--sample-per", "file", "--out", f"{tmp_path}/set"])
+    with Reader(tmp_path / "set") as reader:
+        assert [row.tolist() for row in reader.read([(0, 3)])["u"]] == expected
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_model_of_packed_samples_gets_packed_numbers(tmp_path, in_place):
+    paths, _ = write_packed_samples(tmp_path)
+    options = {"sample_per": "file", "known": {"u": {"scale_factor": 0.5}}, "in_place": in_place}
+    assert open_source(paths[:1], **options).read(0, 1)["u"].tolist() == [[1, 2]]
+    with raises(DataError, match="scale_factor", file=paths[1]):
+        open_source(paths, **options)
+
+
+def test_a_label_beside_named_features_is_unpacked(tmp_path):
+    path = write(tmp_path / "a.h5", {"x": np.ones((2, 3)), "target": np.int16([1, 3])})
+    with h5py.File(path, "r+") as file:
+        file["target"].attrs["scale_factor"] = 0.5
+    assert open_source([path], features=["x"]).read(0, 2)["target"].tolist() == [0.5, 1.5]
