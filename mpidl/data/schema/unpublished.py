@@ -45,7 +45,7 @@ def advise_publishing(folder: Path) -> str:
     return f"let the simulation finish, or publish its commits in Python: `{block}`"
 
 
-def _count_unpublished(state_file: Path, commit_file: Path, list_published: ListFiles) -> int:
+def count_unpublished(state_file: Path, commit_file: Path, list_published: ListFiles) -> int:
     """Return the number of committed samples that the manifest lacks."""
     # No result depends on this number, and an unsigned record would have all shards hashed.
     state = load_writer_record(state_file, _RecordedSamples, checks_signature=False)
@@ -69,7 +69,7 @@ def warn_of_unpublished(state_file: Path, commit_file: Path, list_published: Lis
     if folder.resolve() in _reported:
         return
     try:
-        if not (count := _count_unpublished(state_file, commit_file, list_published)):
+        if not (count := count_unpublished(state_file, commit_file, list_published)):
             return
         what = f"{count:,} committed sample(s) of {folder} are not published yet, and are omitted"
     except MpidlError as error:

@@ -58,7 +58,7 @@ class ReduceOp:
     AVG = _PaddleReduction("mean")
 
 
-def _with_paddle_arguments(
+def with_paddle_arguments(
     function: Callable[_Arguments, _Result],
 ) -> Callable[_Arguments, _Result]:
     """Make a function also accept the arguments of Paddle's function of the same name."""
@@ -124,16 +124,16 @@ def explain_missing(module: str, name: str, replacements: Mapping[str, str]) -> 
 
 
 # The public functions, which accept both kinds of arguments
-all_gather = _with_paddle_arguments(operations.all_gather)
-all_reduce = _with_paddle_arguments(operations.all_reduce)
-alltoall = _with_paddle_arguments(operations.alltoall)
-barrier = _with_paddle_arguments(operations.barrier)
-broadcast = _with_paddle_arguments(operations.broadcast)
-gather = _with_paddle_arguments(operations.gather)
-recv = _with_paddle_arguments(operations.recv)
-reduce = _with_paddle_arguments(operations.reduce)
-reduce_scatter = _with_paddle_arguments(operations.reduce_scatter)
-scatter = _with_paddle_arguments(operations.scatter)
-send = _with_paddle_arguments(operations.send)
-all_gather_object = _with_paddle_arguments(objects.all_gather_object)
-new_group = _with_paddle_arguments(groups.new_group)
+all_gather = with_paddle_arguments(operations.all_gather)
+all_reduce = with_paddle_arguments(operations.all_reduce)
+alltoall = with_paddle_arguments(operations.alltoall)
+barrier = with_paddle_arguments(operations.barrier)
+broadcast = with_paddle_arguments(operations.broadcast)
+gather = with_paddle_arguments(operations.gather)
+recv = with_paddle_arguments(operations.recv)
+reduce = with_paddle_arguments(operations.reduce)
+reduce_scatter = with_paddle_arguments(operations.reduce_scatter)
+scatter = with_paddle_arguments(operations.scatter)
+send = with_paddle_arguments(operations.send)
+all_gather_object = with_paddle_arguments(objects.all_gather_object)
+new_group = with_paddle_arguments(groups.new_group)

@@ -19,7 +19,15 @@ from mpidl.base.files import heartbeat, lock
 from mpidl.cli.main import main
 from mpidl.data import Reader, ShardWriter
 from mpidl.data.schema import unpublished
-from mpidl.data.schema.manifest import NAME, STATE, WORK, load_manifest
+from mpidl.data.schema.manifest import (
+    COMMIT,
+    NAME,
+    STATE,
+    WORK,
+    load_manifest,
+    load_published,
+    report_unpublished,
+)
 from mpidl.data.storage import stalls
 from mpidl.data.writing import records, spool, tallies
 from mpidl.errors import DataError
@@ -327,12 +335,18 @@ def test_only_many_shards_give_their_statistics_to_the_first(count, monkeypatch)
 def test_commits_are_counted_without_signatures_and_a_damaged_record_is_named(monkeypatch, capfd):
     leave_killed_job()
     monkeypatch.setattr("mpidl.data.schema.writer_record.verify_record", pytest.fail)
-    assert (unpublished.count_unpublished(SET), unpublished.count_unpublished(Path())) == (3, 0)
+
+    def count(folder):
+        manifest = load_published(folder)
+        files = [shard.file for shard in manifest.shards] if manifest else []
+        return unpublished.count_unpublished(folder / STATE, folder / WORK / COMMIT, files.copy)
+
+    assert (count(SET), count(Path())) == (3, 0)
     shutil.copytree(SET / WORK, Path("running", WORK))  # of an earlier generation
-    assert unpublished.count_unpublished(Path("running")) == 0
+    assert count(Path("running")) == 0
     (SET / STATE).write_bytes((SET / STATE).read_bytes().replace(b"shard-0", b"shard-1"))
     for _ in range(2):
-        unpublished.warn_of_unpublished(SET)
+        report_unpublished(SET)
     assert capfd.readouterr().err.count("cannot be counted: is damaged") == 1
 
 
