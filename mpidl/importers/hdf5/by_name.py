@@ -28,7 +28,7 @@ from mpidl.importers.hdf5.paths import COLUMN, ArrayMatches, Hdf5Files
 _VARIABLE_PART = re.compile(r"^\{[^{}]+\}:|\[\{[^{}]+\}\]$|\{[^{}]+\}|\*")  # {file}: [{row}] {x} *
 
 
-def resolve_names(
+def resolve_patterns(
     files: Hdf5Files,
     tables: Sequence[Path],
     roles: Roles,

@@ -23,7 +23,7 @@ from mpidl.errors import DataError
 from mpidl.importers.common.array_files import PartOptions, divide_names
 from mpidl.importers.formats.sample_list import is_sample_list
 from mpidl.importers.formats.tabular import Hdf5TableImporter
-from mpidl.importers.hdf5.by_name import resolve_names
+from mpidl.importers.hdf5.by_name import resolve_patterns
 from mpidl.importers.hdf5.by_rows import (
     find_string_labels,
     has_turned_arrays,
@@ -125,7 +125,7 @@ def _resolve(
             remedy = "omit --part, and name only the files of that part"
             raise DataError(what, option="--part", remedy=remedy)
     if is_named or per is None:
-        return resolve_names(files, tables, roles, per, context)
+        return resolve_patterns(files, tables, roles, per, context)
     return resolve_samples(files, roles, per, context)
 
 
@@ -145,7 +145,7 @@ def _find_axis(file: FileListing, path: str, roles: Roles) -> int | None:
 
 
 def _name_all_fields(first: FileListing, roles: Roles) -> Roles | None:
-    """Return roles that name all fields, if only `resolve_names` can pair these arrays."""
+    """Return roles that name all fields, if only `resolve_patterns` can pair these arrays."""
     if roles.features:
         return roles if _needs_pairing(first, roles) else None
     variables = first.variables
