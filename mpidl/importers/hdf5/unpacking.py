@@ -47,8 +47,10 @@ def choose_decoding(layout: Hdf5Layout, name: str, field: SurveyedField) -> Deco
     first = next(iter(variables.values()))
     packings = {index: variable.packing for index, variable in variables.items()}
     is_scaled = roles.unpack and any(packing.is_scaled for packing in packings.values())
-    is_packed = "scale_factor" in roles.known.get(name, {})  # a trained model expects that
-    is_separate = layout.kind is LayoutKind.SEPARATE
+    trained = roles.known.get(name, {})
+    is_packed = "scale_factor" in trained  # the model expects the stored numbers
+    if is_separate := layout.kind is LayoutKind.SEPARATE:
+        is_packed = (trained.get("scale_factor", 1), trained.get("add_offset", 0)) != (1, 0)
     if roles.in_place or layout.kind is LayoutKind.NAMED:
         is_scaled &= not (is_separate and is_packed)
         _check_alike(layout, name, field, variables, is_decoded=is_scaled)
