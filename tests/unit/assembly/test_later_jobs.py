@@ -128,3 +128,10 @@ def test_run_fit_only_warns_of_held_out_samples_that_it_has_seen(capsys):
     run = mpidl.fit(arrays["x"], arrays["y"], model="mlp", epochs=1, verbose=False)
     run.fit(arrays["x"][:9:-1], arrays["y"][:9:-1], epochs=1, verbose=False)
     assert "too good" in capsys.readouterr().err
+
+
+def test_run_fit_rejects_a_given_test_set_that_it_has_seen():
+    x, y = np.load("all.npz").values()
+    run = mpidl.fit(x, y, model="mlp", epochs=1, verbose=False)
+    with pytest.raises(mpidl.errors.ConfigError, match="trust_held_out"):
+        run.fit(x + 1, y, test=(x[:50], y[:50]), epochs=1, verbose=False)

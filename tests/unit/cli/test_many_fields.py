@@ -39,9 +39,7 @@ def test_merging_keeps_options_warnings_and_other_notes():
     skipped = [MessageText(f"{name!r} holds strings and is skipped: ", option) for name in "abc"]
     others = ["plain", "'a' lacks 1 of 9 values", "'b' lacks 2 of 9 values"]
     others += [WarningText(f"{name!r} is read by position") for name in "abc"]
-    others += [
-        f"{n!r} is not an input, since it {why}" for n, why in zip("abc", "xyz", strict=True)
-    ]
+    others += [f"{name!r} is not an input, because of {name.upper()}" for name in "abc"]
     first, *rest = merge_notes([*skipped, *others, *skipped, "plain"])
     assert option in parts_of(first) and first.endswith("(likewise 'b', 'c')")
     assert rest == others and isinstance(rest[-4], WarningText)
