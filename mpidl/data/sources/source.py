@@ -423,6 +423,7 @@ class Importer(ABC):
         SUFFIXES: File name suffixes of this format.
         COLLECTIVE: Whether `open` is collective and takes the context as its last argument.
         HEEDS_ROLES: Whether `open` assigns the requested roles itself, as table importers do.
+        DECRYPTS: False if another library opens the files, which cannot read encrypted ones.
         Options: The format's options; each becomes a command-line option.
     """
 
@@ -430,6 +431,7 @@ class Importer(ABC):
     SUFFIXES: ClassVar[tuple[str, ...]] = ()
     COLLECTIVE: ClassVar[bool] = False
     HEEDS_ROLES: ClassVar[bool] = False
+    DECRYPTS: ClassVar[bool] = True
     Options: ClassVar[type[Section]] = NoOptions
 
     @classmethod

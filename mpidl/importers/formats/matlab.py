@@ -59,6 +59,7 @@ class MatlabImporter(Importer):
 
     INPUT = "one .mat file of MATLAB (versions up to 7 need scipy)"
     SUFFIXES = (".mat",)
+    DECRYPTS = False
     Options = PartOptions
 
     @classmethod

@@ -68,6 +68,7 @@ class NetcdfImporter(Importer):
 
     INPUT = "NetCDF-3 and NetCDF-4 files, joined by sample and by variable (needs the netcdf extra)"
     SUFFIXES = (".nc", ".nc4", ".nc3", ".cdf")
+    DECRYPTS = False
 
     Options = VariableOptions
 

@@ -40,6 +40,7 @@ class IdxImporter(Importer):
 
     INPUT = "IDX files (the MNIST format), gzipped or not: the images, then the labels"
     SUFFIXES = (".idx", ".idx.gz", "-ubyte", "-ubyte.gz")
+    DECRYPTS = False
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
@@ -83,6 +84,7 @@ class NpyImporter(Importer):
 
     INPUT = ".npy files of one array each: the features, then the labels"
     SUFFIXES = (".npy",)
+    DECRYPTS = False
 
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: NoOptions) -> Source:
@@ -100,6 +102,7 @@ class NpzImporter(Importer):
 
     INPUT = "one .npz archive of arrays of equal length, or of x_train, y_train, x_test, y_test"
     SUFFIXES = (".npz",)
+    DECRYPTS = False
     Options = PartOptions
 
     @classmethod

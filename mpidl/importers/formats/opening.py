@@ -63,7 +63,7 @@ from mpidl.importers.opener.file import FileResults, find_results
 from mpidl.importers.tables.importer import TableImporter, open_apart, open_paired
 from mpidl.importers.tables.source import TableFile
 from mpidl.options import Section
-from mpidl.storage import current_operation
+from mpidl.storage import current_operation, is_sealed
 
 _ROLE_KEYS = {field.name for field in fields(Roles)}
 _REQUEST_KEYS = {"format", "channels", "aligned_axes", "context"}
@@ -157,6 +157,8 @@ def _open_inputs(request: ReadRequest) -> Source:
             marked = [name for name in user_roles(plan, "label") if name not in roles.labels]
             roles = replace(roles, labels=(*roles.labels, *marked))
         check_roles(roles, where)
+        if not importer.DECRYPTS:
+            _reject_sealed(paths)
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
     source = _import(importer, replace(request, roles=roles), options)
     with together(context, f"opening {where}"):
@@ -179,6 +181,15 @@ def _open_inputs(request: ReadRequest) -> Source:
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = _with_opener(with_past_fields(source, copied), results)
         return source if roles.known else check_plan_applies(source, roles, where)
+
+
+def _reject_sealed(paths: Sequence[Path]) -> None:
+    if sealed := next(filter(is_sealed, paths), None):
+        raise DataError(
+            "is encrypted, and files of its format can be read only in plaintext",
+            file=sealed,
+            remedy="decrypt it with 'mpidl unseal', and encrypt the output with --seal-for",
+        )
 
 
 def _find_files(request: ReadRequest) -> Sequence[Path]:

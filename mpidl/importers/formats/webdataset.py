@@ -32,6 +32,7 @@ class WebDatasetImporter(Importer):
 
     INPUT = "WebDataset archives: key.png, .jpg or .npy beside key.cls or .json with the class"
     SUFFIXES = (".tar",)
+    DECRYPTS = False
 
     Options = ImageOptions
 

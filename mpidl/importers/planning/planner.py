@@ -15,9 +15,10 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.data.schema.field import Field, check_projections
+from mpidl.data.schema.field import check_projections
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, GapRule, ReadingPlan, SeriesPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
@@ -195,6 +196,7 @@ class _Planner:
             if not self._by_position and (context is None or context.is_root):
                 require_same_ids(source, self._windows is not None)
             if pad is not None:
+                self._check_padded_classes(source, pad)
                 fields = earlier.fields if earlier else {}
                 shapes = {name: field.shape for name, field in fields.items()}
                 source = pad_ragged(source, pad, shapes, masks_labels=self._masks_padding(source))
@@ -205,6 +207,22 @@ class _Planner:
             if self._choice.label_files:
                 specified["label"] = ()
             return with_file_plan(source, specified, given["plan"].files, pad, self._windows)
+
+    def _check_padded_classes(self, source: Source, pad: float) -> None:
+        """Reject the padding of an integer label, which cannot be missing, unless it is meant."""
+        for name in source.sizes if self._earlier is None and not math.isnan(pad) else ():
+            field = source.fields[name]
+            is_integer = "float" not in field.dtype and field.encoded != "text"
+            if field.role == "label" and is_integer and not self._choice.plan.array(name).kind:
+                raise DataError(
+                    f"--pad would fill the label {name!r} with {pad:g}, which would count in the "
+                    "loss and the scores",
+                    file=self.where,
+                    option="--pad",
+                    remedy="for images and volumes, omit --pad, and 'mpidl init' chooses patches; "
+                    "if the loss ignores this value, or it is a true label, add "
+                    + write_option("--read", name, "class"),
+                )
 
     def _masks_padding(self, source: Source) -> bool:
         """Return whether padded labels are missing, and not numbers as the user or --like says."""
@@ -326,15 +344,6 @@ class _Planner:
         notes = []
         if choice.pad is not None and not (source.sizes or self._earlier):
             notes.append("--pad has no effect: all samples have the same shape")
-        labels = [name for name in source.sizes if _is_numeric_label(source.fields[name])]
-        masks = self._masks_padding(source)
-        padded = [repr(n) for n in labels if not (masks and "float" in source.fields[n].dtype)]
-        if padded and choice.pad is not None and not math.isnan(choice.pad):
-            notes.append(
-                f"--pad also fills the label {', '.join(padded)} with {choice.pad:g}, which counts "
-                "in the loss and the scores (unless it is task.ignore), and predictions have the "
-                "padded size; for images and volumes, omit --pad, and 'mpidl init' chooses patches"
-            )
         if choice.ahead and not source.labels:
             notes.append("--ahead has no effect without --label")
         if self._windows is None:
@@ -376,7 +385,3 @@ def _select_rows(
         what = f"the options leave none of the {source.samples:,} samples of the files"
         raise DataError(what, option="--sel", remedy="select more samples")
     return subset(source, numbers)
-
-
-def _is_numeric_label(field: Field) -> bool:
-    return field.role == "label" and field.encoded != "text"

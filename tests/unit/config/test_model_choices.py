@@ -142,10 +142,14 @@ def test_images_of_different_sizes_get_patches(verb, axes, channels, dtype):
     np.testing.assert_array_equal(sizes, shapes)
 
 
-def test_a_padded_label_gets_a_note(capsys):
+@pytest.mark.parametrize("verb", ["shard", "index"])
+def test_padded_classes_need_consent(capsys, verb):
     write_scans(2, (), "u1")
-    command(f"shard {SCANS} --pad 0")
-    assert "also fills the label 'mask'" in capsys.readouterr().err
+    assert main(shlex.split(f"{verb} {SCANS} --pad 0")) == 1
+    assert "--read mask=class" in capsys.readouterr().err
+    command(f"{verb} {SCANS} --pad 0 --read mask=class")
+    with mpidl.Reader("data/train") as reader:
+        assert reader.fields["mask"].classes and not reader.fields["mask"].ragged
 
 
 @pytest.mark.parametrize("classes", [20, 21])

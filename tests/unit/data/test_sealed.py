@@ -19,11 +19,13 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.data.storage.row_readers import SealedRows
 from mpidl.errors import DataError, MpidlError, SecurityError
+from mpidl.importers.formats import open_source
 from mpidl.importers.planning.index import IndexOptions, index_files
 from mpidl.security.sealing import files as sealing
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.format import ROOM, SEGMENT, TAG
 from mpidl.security.sealing.reader import NotAuthentic, SealedFile
+from mpidl.storage import Operation, write_output
 from mpidl.storage.contents import write_sealed
 from mpidl.storage.sealed import is_sealed
 from tests.support.raising import raises
@@ -224,3 +226,12 @@ def test_rows_that_are_not_authentic_are_refused(
         out, whole = np.empty((4 * SEGMENT, 1), np.uint8), np.array([[0, 4 * SEGMENT]])
         with pytest.raises(OSError):
             rows.read_rows(whole, np.zeros(1, np.int64), out, chunk_rows=1 << 20)
+
+
+@pytest.mark.parametrize("suffix", [".npz", ".npy", ".mat", ".nc", ".tar", ".idx"])
+def test_an_encrypted_raw_file_is_not_called_damaged(suffix, keys, tmp_path):
+    path = (tmp_path / "raw").with_suffix(suffix)
+    with Operation():
+        write_output(path, b"any content", ["alice"])
+        with raises(DataError, match="is encrypted"):
+            open_source([path])
