@@ -100,8 +100,8 @@ class State:
     `loop` restores, commits and stops a script. Without it, call `restore` and `commit`; signals
     are then left as they are.
 
-    Each rank gets its own state back. If the number of ranks has changed, all ranks get the state
-    of rank 0 (except for the random generators), and a warning lists the state that is lost.
+    Each rank gets its own state back. If the number of ranks has changed, ranks keep only their
+    random generators and variables. Other state is that of rank 0, and a warning lists the losses.
 
     Checkpoints have checksums and are written atomically. The folder is locked at the first
     `commit`, or at the first optimizer step after `restore`; a second job that uses the folder

@@ -214,17 +214,12 @@ def test_a_full_disk_does_not_requeue_forever(scheduler, earlier, status, submit
     assert (cluster.allocate(), len(cluster.attempts)) == (status, 4)
 
 
-@pytest.mark.parametrize(("fate", "is_repeated"), [("no controller", True), ("exit", False)])
-def test_only_ranks_that_reject_their_options_start_through_env(
-    fate, is_repeated, submit, monkeypatch
-):
-    monkeypatch.setitem(simulated.EXITS, fate, (2, "exception"))
-    cluster = submit("train", [[fate]], rank_words=2)
-    assert cluster.allocate() == (0 if is_repeated else 2)
-    first, *others = cluster.commands
-    assert first[:3] == ["launcher", "mpidl", "train"] and "MPIDL_SAVED" in str(first)
-    expected = [["launcher", "/usr/bin/env", "mpidl", "train"]] * is_repeated
-    assert [words[:2] + words[-2:] for words in others] == expected
+def test_ranks_get_their_variables_as_arguments(submit, monkeypatch):
+    monkeypatch.setitem(simulated.EXITS, "exit", (2, "exception"))
+    cluster = submit("train", [["exit"]], rank_words=2)
+    assert cluster.allocate() == 2
+    (command,) = cluster.commands
+    assert command[:3] == ["launcher", "mpidl", "train"] and "MPIDL_SAVED" in str(command)
 
 
 @pytest.mark.parametrize(("wrapper", "warned"), [("container", 24), ("launcher", 49), ("", 49)])
