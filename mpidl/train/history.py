@@ -26,7 +26,7 @@ from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import readers_of
-from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.errors import CollectiveError, ConfigError, DataError
 from mpidl.report.stored import RANGES
 from mpidl.storage import choose_protection
 from mpidl.task.spec import CUSTOM, InputSpec
@@ -130,12 +130,6 @@ def store_ranges(parts: Parts, seen: int, should_stop: Callable[[], bool]) -> No
     is_sampled = seen < SCANNED_SHARE * len(training) and is_large
     fields = list_table_fields(parts.task, training)
     extents = np.full((2, sum(map(count_table_columns, fields))), np.inf)
-
-    def write() -> None:
-        scanned = None if is_sampled else extents
-        ranges = measure_ranges(parts.task, training, scanned) if fields else None
-        RANGES.write(Path(config.train.output), ranges)
-
     try:
         if not is_sampled:
             with context.fail_together("measuring the columns"):
@@ -144,7 +138,12 @@ def store_ranges(parts: Parts, seen: int, should_stop: Callable[[], bool]) -> No
                     if should_stop():
                         raise DataError("the job must stop; resume the run to measure it")
             all_reduce(extents, op="min", comm=context)
-        context.on_root(write, "measuring the columns")
-    except MpidlError as error:
         if context.is_root:
-            logger.warning(f"predictions will not check the range of their inputs: {error}")
+            scanned = None if is_sampled else extents
+            ranges = measure_ranges(parts.task, training, scanned) if fields else None
+            RANGES.write(Path(config.train.output), ranges)
+    except CollectiveError:
+        raise
+    except Exception as error:
+        if context.is_root:
+            logger.routed_warning(f"predictions will not check the range of their inputs: {error}")

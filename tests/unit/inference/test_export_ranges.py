@@ -179,14 +179,13 @@ def test_resuming_a_finished_run_replaces_a_sampled_range(rng):
     assert RANGES.read(Path("run")) == measured
 
 
-def test_a_failed_scan_costs_only_the_range(rng, monkeypatch, capsys):
+def test_a_failed_scan_costs_only_the_range(rng, monkeypatch):
     def fail(*_):
         raise DataError("a shard is gone")
 
     shard_table(rng)
     monkeypatch.setattr("mpidl.train.history.scan_extents", fail)
-    train(data={"feature": ["t"]})
-    assert "a shard is gone" in capsys.readouterr().err
+    assert "a shard is gone" in train(data={"feature": ["t"]})[1]
     command("export run net.c")
     assert not read_constants()[0]
 

@@ -326,7 +326,7 @@ def test_the_same_samples_keep_the_best_score(seed, capfd):
     save("b.nc", t=weather(seed=seed))
     for folder in ("data", "held"):
         command(f"shard a.nc {FORECAST} --shards 1 --out {folder}")
-    more = f'{LOCAL}; optim.name = "adam"; optim.ema = 0.5'
+    more = f'{LOCAL}; optim.name = "adam"; optim.ema = 0.5; data.trust_held_out = true'
     options = "--set data.validation=held --set train.epochs=3"
     expected = train("net.py:Local", more, options=options)["loss"]
     train("net.py:Local", more, options=f"{options} --overwrite --set train.max_steps=4")
@@ -341,8 +341,9 @@ def test_a_resumed_run_reports_other_coordinates(capfd):
     train_forecast(array)
     save("b.nc", t=array.assign_coords(lat=array.lat + 1))
     command(f"index b.nc {FORECAST} --overwrite --out data")
-    train("net.py:Local", LOCAL, options="--resume --set train.epochs=2")
-    assert "'lat'" in list_warnings(capfd)[0]
+    more = f"{LOCAL}; data.trust_held_out = true"
+    train("net.py:Local", more, options="--resume --set train.epochs=2")
+    assert any("'lat'" in warning for warning in list_warnings(capfd))
 
 
 def test_axes_that_the_user_has_named_apply_to_unrecognized_dimensions(capfd):
