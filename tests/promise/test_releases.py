@@ -189,6 +189,7 @@ def choose_tolerance(title, key):
     "0.6.0: loop sampler",
     "0.6.0: loop shards",
     "0.7.0: job of replies",
+    "0.7.0: resume policy on 1 rank(s)",
     "0.7.0: script in its run directory",
     "0.9.0: resume before the first validation",
     "0.9.0: grid of a run in predict",

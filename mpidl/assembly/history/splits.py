@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from mpidl.assembly.history.copies import estimate_copies
 from mpidl.base.log import logger
@@ -41,37 +42,54 @@ def _list_training(data: Mapping[str, str | list[str]]) -> list[str]:
     return list(places) if isinstance(places, list | tuple) else [str(places)]
 
 
+class _Leak(NamedTuple):
+    """The evidence that a held-out set has samples on which a checkpoint was trained.
+
+    Attributes:
+        is_sure: False if the same training samples may only have been indexed again, or moved.
+    """
+
+    evidence: str
+    is_sure: bool = True
+
+    def describe(self) -> str:
+        return f"{self.evidence}, so its scores may be too good"
+
+    def warn(self) -> None:
+        logger.warning(f"{self.describe()}\n  what to do: {LIKE}")
+
+
 def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> None:
     """Warn if a checkpoint may have been trained on samples of these datasets. On one rank."""
-    if finding := _find_new_split(meta, checkpoint, held_out):
-        logger.warning(f"{finding}, so its scores may be too good\n  what to do: {LIKE}")
+    if leak := _find_leak(meta, checkpoint, held_out):
+        leak.warn()
 
 
 def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
     """Raise `ConfigError` if a run would be scored on samples that its checkpoint has seen."""
-    if data.trust_held_out:
-        warn_of_new_split(meta, checkpoint, data.held_out.values())
-    elif finding := _find_new_split(meta, checkpoint, data.held_out.values()):
-        raise ConfigError(
-            f"{finding}, so its scores may be too good",
-            setting="data.trust_held_out",
-            remedy=f"{LIKE}; or set data.trust_held_out = true to use it anyway",
-        )
+    if (leak := _find_leak(meta, checkpoint, data.held_out.values())) is None:
+        return
+    if leak.is_sure and not data.trust_held_out:
+        remedy = f"{LIKE}; or set data.trust_held_out = true to use it anyway"
+        raise ConfigError(leak.describe(), setting="data.trust_held_out", remedy=remedy)
+    leak.warn()
 
 
-def _find_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> str:
+def _find_leak(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> _Leak | None:
     known = {digest for origin in meta.origins for digest in origin.data.values()}
     for folder in map(Path, held_out):
         with suppress(MpidlError, OSError):
             if not (known and (folder / NAME).is_file()) or manifest_digest(folder) in known:
                 continue
-            if finding := _compare_with_training(meta, checkpoint, folder, known):
-                return finding
-    return ""
+            if leak := _compare_with_training(meta, checkpoint, folder, known):
+                return leak
+    return None
 
 
-def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: set[str]) -> str:
-    """Describe the evidence that a dataset which the run never had overlaps its training set."""
+def _compare_with_training(
+    meta: Meta, checkpoint: Path, folder: Path, known: set[str]
+) -> _Leak | None:
+    """Return the evidence that a dataset which the run never had overlaps its training set."""
     data = stored_settings(meta, checkpoint).get("data", {})
     former = [
         Path(str(data[split])).resolve() for split in ("validation", "test") if data.get(split)
@@ -86,14 +104,28 @@ def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: se
         if manifest_digest(training) not in known:  # the samples of then are gone
             is_replaced = folder.resolve() in former or _is_split_of(folder, training)
             if is_replaced and not _has_same_statistics(meta, checkpoint, training):
-                return split_anew
+                return _Leak(split_anew, _has_changed_samples(meta, checkpoint, data))
         elif share := estimate_copies(training, folder):
-            return (
+            return _Leak(
                 f"{checkpoint} was trained on about {100 * share:.0f} % of the samples of {folder}"
             )
         elif _is_split_of(folder, training) and _has_other_training_part(folder, training):
-            return split_anew
-    return ""
+            return _Leak(split_anew)
+    return None
+
+
+def _has_changed_samples(meta: Meta, checkpoint: Path, data: Mapping[str, Any]) -> bool:
+    """Return whether other statistics than the checkpoint's prove other training samples.
+
+    They do for a table of numbers. The stored means of grids are rearranged, those of one-hot
+    columns are 0, and a custom step has none.
+    """
+    count = sum(load_manifest(folder).samples for folder in _list_training(data))
+    if (meta.origins[-1].samples or count) != count:
+        return True
+    features = read_input_spec(meta, str(checkpoint)).features if meta.inputs else ()
+    is_table = bool(features) and all(len(f.shape) <= 1 and all(f.mean) for f in features)
+    return is_table and data.get("mean") is None
 
 
 def _adds_encryption(other: Path, named: Path) -> bool:

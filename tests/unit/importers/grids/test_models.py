@@ -341,8 +341,7 @@ def test_a_resumed_run_reports_other_coordinates(capfd):
     train_forecast(array)
     save("b.nc", t=array.assign_coords(lat=array.lat + 1))
     command(f"index b.nc {FORECAST} --overwrite --out data")
-    more = f"{LOCAL}; data.trust_held_out = true"
-    train("net.py:Local", more, options="--resume --set train.epochs=2")
+    train("net.py:Local", LOCAL, options="--resume --set train.epochs=2")
     assert any("'lat'" in warning for warning in list_warnings(capfd))
 
 
