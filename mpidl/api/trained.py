@@ -35,7 +35,7 @@ from mpidl.assembly.by_name import (
     read_arrays,
 )
 from mpidl.assembly.history.ranges import RangeWatch
-from mpidl.base.log import WarningText, logger
+from mpidl.base.log import WarningText, logger, merge_notes
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays, is_cut
@@ -292,7 +292,7 @@ class Trained:
         predictor = self.predictor
         x, y = take_column(pair)
         features = self._read_features(x)
-        for note in features.notes:
+        for note in merge_notes(features.notes):
             if isinstance(note, WarningText):
                 logger.warning(note)
         remedy = 'train the model with missing="mean", or leave such samples out'

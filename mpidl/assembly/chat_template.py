@@ -56,7 +56,7 @@ def _find_chat_tokenizer(module: Any, bases: StoredModels) -> Any:
             "chat_template" in file.name or b'"chat_template"' in content
             for file, content in base.contents()
         ):
-            return find_tokenizer(base.unpack())
+            return find_tokenizer(base.unpack(), is_trained=True)
     return None
 
 

@@ -51,6 +51,7 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.columns import one_hot_columns
 from mpidl.task.constants import find_common_space, find_constants, repeat_over
+from mpidl.task.rounding import keep_constants_unscaled
 from mpidl.task.spec import CUSTOM_LOSS, Tiles, normalization
 from mpidl.task.transforms import make_distinct
 from mpidl.task.variables import with_level_names
@@ -176,7 +177,7 @@ def choose_task(
         from mpidl.assembly.fields.tensors import scale_tensors
 
         spec = scale_tensors(spec, data.tensors, manifest.fields)
-    spec = _as_learned(spec, config)
+    spec = keep_constants_unscaled(_as_learned(spec, config))
     spec = _with_input_options(spec, data, features, where)
     task = TASKS[name](options, _name_targets(spec, manifest, reader))
     if data.spatial_weights and reader is not None:

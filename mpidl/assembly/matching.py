@@ -171,10 +171,11 @@ def build_task_and_model(
             raise
         raise explained from error
     keeps_order = resumed_orders == list_label_orders(task.spec)
+    is_new = not resumed_orders
     checks_planes = keeps_order or config.data.named_axes is not False
     if volumes and _moves_last_axis(*built, is_certain=config.data.arranges_axes):
         built = build_for_volumes() or built
-    elif checks_planes and _returns_planes_first(*built, manifest.fields):
+    elif checks_planes and _returns_planes_first(*built, manifest.fields, is_new=is_new):
         corrected = None
         if not keeps_order:
             # A module that adds the channel axis itself keeps its inputs.
@@ -182,7 +183,7 @@ def build_task_and_model(
         if corrected:
             logger.info(f"the module takes the channels of its input for space; {AS_SPACE}")
         else:
-            _warn_of_planes(task)
+            _doubt_planes(task, is_new=is_new)
         built = corrected or built
     if note := doubt_series_order(built[0].spec, config.model.name, features):
         logger.info(note)
@@ -208,7 +209,9 @@ def _moves_last_axis(task: Task, model: Model, *, is_certain: bool) -> bool:
     return False
 
 
-def _returns_planes_first(task: Task, model: Model, fields: Mapping[str, Field]) -> bool:
+def _returns_planes_first(
+    task: Task, model: Model, fields: Mapping[str, Field], *, is_new: bool
+) -> bool:
     """Return whether a module turns cubes (channel, y, x) into volumes (1, channel, y, x).
 
     The label is (y, x, channel), so it has the size of that output, but another order.
@@ -226,16 +229,20 @@ def _returns_planes_first(task: Task, model: Model, fields: Mapping[str, Field])
     try:
         return model.layers[0].output_shape(box)[:-1] == to_torch_order(box)
     except ConfigError:
-        _warn_of_planes(task)
+        _doubt_planes(task, is_new=is_new)
         return False
 
 
-def _warn_of_planes(task: Task) -> None:
-    text = (
+def _doubt_planes(task: Task, *, is_new: bool) -> None:
+    """Stop a new run whose output may be transposed against its label, and warn a resumed one."""
+    what = (
         f"the module gets the channel axis of {task.spec.feature_names!r} first and returns a "
-        f"volume, but the label has that axis last; {AS_SPACE}, and start a new run"
+        "volume, but the label has that axis last"
     )
-    logger.routed_warning(text)
+    if is_new:
+        remedy = f"{AS_SPACE}; if the module moves that axis last, set data.named_axes = false"
+        raise ConfigError(what, setting="data.named_axes", remedy=remedy)
+    logger.routed_warning(f"{what}; {AS_SPACE}, and start a new run")
 
 
 def _with_setting(

@@ -23,7 +23,6 @@ from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import softmax
 from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.regression import Regression
-from mpidl.task.rounding import MEAN_TOLERANCE
 
 RawBatch = ArrayLike | Array | Mapping[str, ArrayLike | Array]
 MIN_STEPS = 1000  # float32 values within one standard deviation of a label
@@ -49,24 +48,6 @@ def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
     """Warn if rounding to float32 may limit the accuracy of a model's predictions."""
     for _, text in islice(find_unresolved_labels(task, model, MIN_STEPS), 1):
         logger.shared_warning(f"{text}\n  what to do: {remedy}; or shift and scale the values")
-
-
-def warn_of_amplified_rounding(task: Task) -> None:
-    """Warn of inputs whose normalization divides by a standard deviation of rounding errors."""
-    for field in task.spec.features:
-        linear = field.without_log()
-        for channel, (mean, std) in enumerate(zip(linear.mean, linear.std, strict=False)):
-            if std == 1 or std > MEAN_TOLERANCE * abs(mean):  # a std of 0 is stored as 1
-                continue
-            name = f"{field.name}[{channel}]" if len(linear.std) > 1 else field.name
-            if len(field.columns) == len(linear.std):
-                name = field.columns[channel]
-            logger.shared_warning(
-                f"the input {name!r} is constant except in its last digits (mean {mean:.9g}, "
-                f"standard deviation {std:.2g}), so normalizing it amplifies rounding errors\n"
-                "  what to do: omit this input, or round it to a constant in the training data"
-            )
-            break
 
 
 def host_array(value: object) -> np.ndarray:

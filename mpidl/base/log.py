@@ -35,7 +35,8 @@ NOTICE = 25  # between INFO and WARNING, as in syslog
 # Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
 _LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
 _CONTROLS = {code: "?" for code in (*range(32), *range(127, 160)) if chr(code) not in "\t\n\r"}
-_QUOTED = re.compile(r"'([^']*)'")
+_QUOTED = re.compile("'[^']*'|\"[^\"]*\"")  # as repr quotes a name
+_ASSIGNMENT = re.compile(r"""(--[a-z-]+) (?:['"].*?|\S*?)=([^\s'"]+)['"]*""")  # --read NAME=id
 _RULE = "=" * 78
 _WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
 # Receives the label and the text of each INFO record
@@ -140,21 +141,28 @@ def route_notes(write: Writer) -> AbstractContextManager[None]:
 
 
 def merge_notes(notes: Iterable[str]) -> list[str]:
-    """Drop repeated notes, and join three or more that differ only in names and numbers."""
-    kinds: dict[str, dict[str, str]] = {}  # the name in each note of a kind
+    """Drop repeated notes, and join three or more that differ only in names and numbers.
+
+    Warnings are joined only if they differ in nothing but their first name.
+    """
+    kinds: dict[tuple[bool, str], dict[str, tuple[str, str]]] = {}  # each note's name and its rest
     for note in notes:
-        kind, name = note, ""
-        if (match := _QUOTED.search(note)) and not isinstance(note, WarningText):
+        name, rest, is_warning = "", note, isinstance(note, WarningText)
+        if match := _QUOTED.search(note):
             name = match[0]
-            kind = re.sub(rf"'[^']*'|\S*\d\S*|(?<!\S){re.escape(match[1])}=", "", note)
-        kinds.setdefault(kind, {}).setdefault(note, name)
+            rest = _ASSIGNMENT.sub(r"\1 \2", note.replace(name, ""))
+        kind = re.sub(rf"{_QUOTED.pattern}|\S*\d\S*", "", rest) if name and not is_warning else rest
+        kinds.setdefault((is_warning, kind), {}).setdefault(note, (name, rest))
     merged: list[str] = []
-    for names in kinds.values():
-        first, *others = names
-        if len(set(names.values())) < 3:
-            merged += names
-        else:
-            merged.append(first + f" (likewise {list_names(names[note] for note in others)})")
+    for (is_warning, _), parts in kinds.items():
+        names, rests = zip(*parts.values(), strict=True)
+        if len(set(names)) < 3:
+            merged += parts
+            continue
+        others = list_names(name for name in names if name != names[0])
+        values = "" if len(set(rests)) == 1 else ", with their own values"
+        note = next(iter(parts)) + f" (likewise {others}{values})"
+        merged.append(WarningText(note) if is_warning else note)
     return merged
 
 

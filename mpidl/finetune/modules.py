@@ -219,7 +219,9 @@ class FineTunedModule(PretrainedModule):
             name, _, revision = base.partition("@") if not Path(base).is_dir() else (base, "", "")
             model.name_or_path = model.config.name_or_path = name
             _choose_padding(model)
-            processor = Processor.for_model(model, self.KIND, folder, max_length, truncate=truncate)
+            processor = Processor.for_model(
+                model, self.KIND, folder, max_length, is_trained=True, truncate=truncate
+            )
             known = read_head_classes(folder, labels or [])
             if order := match_classes(labels or [], known):
                 _reorder_head(model, order)

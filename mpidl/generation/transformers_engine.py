@@ -88,7 +88,7 @@ def find_processor(holder: Any, model: Any, own: Processor | None, given: Path |
             what = "the model has no tokenizer: it was not loaded by from_pretrained"
             raise ConfigError(what, option="--tokenizer", remedy=NAME_TOKENIZER)
         try:
-            tokenizer = find_tokenizer(source)
+            tokenizer = find_tokenizer(source, is_trained=given is None)
         except MpidlError as error:
             raise error.replace(option="--tokenizer", remedy=NAME_TOKENIZER) from error
         if given is None:

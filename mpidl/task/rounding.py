@@ -110,8 +110,4 @@ def keep_constants_unscaled(spec: InputSpec) -> InputSpec:
         return replace(field, std=tuple(stds))
 
     features = tuple(map(correct, spec.features))
-    return (
-        spec
-        if features == spec.features or spec.task == "rollout"
-        else replace(spec, features=features)
-    )
+    return spec if features == spec.features else replace(spec, features=features)

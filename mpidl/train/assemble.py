@@ -49,7 +49,7 @@ from mpidl.assembly.module_search import (
 )
 from mpidl.assembly.normalization import keep_pretrained_normalization
 from mpidl.assembly.size_notes import note_size_limits
-from mpidl.assembly.units import warn_of_amplified_rounding, warn_of_unresolved_labels
+from mpidl.assembly.units import warn_of_unresolved_labels
 from mpidl.backend import Ops
 from mpidl.base.log import logger
 from mpidl.base.messages import list_names
@@ -73,7 +73,7 @@ from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
-from mpidl.task.rounding import keep_constants_unscaled, keep_saved_rounding
+from mpidl.task.rounding import keep_saved_rounding
 from mpidl.task.spec import CUSTOM
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble_step import StepPieces, build_custom_step, build_standard_step
@@ -435,9 +435,6 @@ def _build_standard_model(
         )
     if is_code(config.model.name) or is_code(config.loss.name) or config.loss.name == "bce":
         task = settle_conventions(config, task, model, data, saved.conventions)
-    if not (config.model.weights or transforms.settings):  # these are fitted to the present scales
-        task.spec = keep_constants_unscaled(task.spec)
-    warn_of_amplified_rounding(task)
     if saved.statistics is not None:
         fields = reader.manifest.fields
         task = task._copy_with_input_spec(keep_saved_rounding(task.spec, saved.statistics, fields))

@@ -21,7 +21,7 @@ class NumberColumns(NamedTuple):
     """A DataFrame encoded as a numeric matrix.
 
     Attributes:
-        values: (n, columns) float32; NaN where a value is missing.
+        values: (n, columns) floats; NaN where a value is missing.
         notes: Messages for the user about assumptions that were made.
     """
 

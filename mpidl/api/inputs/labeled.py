@@ -81,7 +81,7 @@ class LabeledSamples:
                 added = [*labels, *(name for name in labels.coords if name not in dataset)]
                 dataset = dataset.assign({name: labels[name].variable for name in added})
                 dataset = dataset.set_coords([name for name in added if name in labels.coords])
-            self._dataset = convert_dataset(dataset, is_trained="known" in options)
+            self._dataset = convert_dataset(dataset)
         except (TypeError, ValueError) as error:
             remedy = "give variables of numbers, and labels with the same coordinates"
             raise DataError(f"cannot be read: {error}", where="x", remedy=remedy) from error

@@ -17,7 +17,6 @@ from mpidl.assembly.transforms.log import NOTHING_WIDE, fit_logs
 from mpidl.assembly.units import (
     RawBatch,
     UnitConverter,
-    warn_of_amplified_rounding,
     warn_of_unresolved_labels,
 )
 from mpidl.backend import Array
@@ -31,6 +30,7 @@ from mpidl.nn import Loss, Model
 from mpidl.nn.specs import Shape
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task
 from mpidl.task.log_scale import LOG, read_log_request
+from mpidl.task.rounding import keep_constants_unscaled
 from mpidl.task.transforms import InputTransforms
 
 FieldNames = str | Sequence[str] | None
@@ -79,8 +79,7 @@ class Normalization:
 
     def _bind(self, model: Model, spec: InputSpec) -> None:
         kind = TASKS[spec.task]
-        self._units = UnitConverter(kind(kind.Options(), spec), model)
-        warn_of_amplified_rounding(self._units.task)
+        self._units = UnitConverter(kind(kind.Options(), keep_constants_unscaled(spec)), model)
         warn_of_unresolved_labels(self._units.task, model, "build the Model with dtype=np.float64")
 
     @classmethod

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from mpidl.config import DataConfig
 from mpidl.data.schema.field import Arrays
 from mpidl.task import InputSpec
+from mpidl.task.rounding import MEAN_TOLERANCE
 from mpidl.task.transforms import RAMP_HEIGHT, TableEncoding
 
 MIN_RELATIVE_WIDTH = 1e-3  # of a range between two quantiles
@@ -28,6 +29,8 @@ def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncodin
         if not len(known) or np.isin(known, (known.min(), known.max())).all():
             continue  # one-hot columns and other flags have no tails
         std = float(known.std())
+        if std <= MEAN_TOLERANCE * abs(known.mean()):
+            continue  # constant except in its last digits
         if data.robust:
             low, center[column], high = np.quantile(known, (0.25, 0.5, 0.75))
             if low != high and _is_plateau(low, high, std):

@@ -475,7 +475,7 @@ def _check_marks(
     low = min(tally.extent[0] for tally in tallies)
     high = max(tally.extent[1] for tally in tallies)
     marks = [end for end in extent if are_marks(np.array([end])).all()]
-    mark, is_sure = find_mark(marks, low, high, whole=field.dtype[0] != "f") or (None, False)
+    mark, is_sure = find_mark(marks, low, high) or (None, False)
     if mark is None:
         return
     what = f"{name!r} has {mark:g}, where all others lie between {low:g} and {high:g}"

@@ -27,7 +27,6 @@ MARKS = (
 )
 _SINGLE = np.array(MARKS, np.float32)
 _EITHER = {*MARKS, *_SINGLE.tolist(), 9.96921e36}
-MAX_CODES = 20
 CHECKED_AT_ONCE = 1 << 18  # elements, whose mask stays in the processor's cache
 
 
@@ -45,16 +44,13 @@ def are_marks(numbers: NDArray[np.number]) -> NDArray[np.bool_]:
     return np.isin(single, _SINGLE)
 
 
-def find_mark(
-    marks: Iterable[float], low: float, high: float, *, whole: bool
-) -> tuple[float, bool] | None:
+def find_mark(marks: Iterable[float], low: float, high: float) -> tuple[float, bool] | None:
     """Return the first sentinel far outside the data range, and whether it may not pass as data.
 
     Args:
         marks: Sentinel values that occur in the data.
         low: Minimum of all other values.
         high: Maximum of all other values.
-        whole: Whether all values are integers. A few of them, such as 1 to 5 and 99, are codes.
     """
     if low > high:
         return None
@@ -63,9 +59,8 @@ def find_mark(
         if mark < min(0, low) and (low >= 0 or low - mark > span):
             return mark, True
         if mark - high > span:
-            are_codes = whole and span <= MAX_CODES and mark < 1e20
             # Measurements reach 99 more often than 999, so it must be further away.
-            return mark, not are_codes and (mark >= 999 or mark - high > 3 * span > 0)
+            return mark, mark >= 999 or mark - high > 3 * span > 0
     return None
 
 

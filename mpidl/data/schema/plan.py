@@ -6,7 +6,7 @@ data. Attributes that are None or empty are undecided and get inferred from the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, Protocol, TypeVar
 
@@ -48,6 +48,7 @@ class ColumnPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         words: Class names in index order, or the categories of a one-hot feature.
         why: Human-readable reason for `kind`.
         kept: Whether a numeric column with the role "other" is stored as a field of its own.
+        double: Whether the numbers are stored in float64, because float32 cannot resolve them.
     """
 
     kind: Kind | None = None
@@ -58,6 +59,7 @@ class ColumnPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     words: tuple[str, ...] = ()
     why: Text = ""
     kept: bool | None = None
+    double: bool | None = None
 
 
 class ArrayPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -131,7 +133,7 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         axes: The values of --axes by array; "" is the default.
         pad: The value of --pad, as a string because JSON has no NaN.
         windows: The values of --frames and --ahead.
-        masks_labels: Whether labels of floats are padded with missing values instead of `pad`.
+        masked: The labels that are padded with missing values instead of `pad`.
     """
 
     shapes: Mapping[str, tuple[int, ...]] = {}
@@ -142,7 +144,7 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     axes: Mapping[str, Axes] = {}
     pad: Annotated[str, Meta(pattern=r"^(|nan|-?inf|-?\d+(\.\d+)?(e[+-]\d+)?)\Z")] = ""
     windows: tuple[int, int] | None = None
-    masks_labels: bool = False
+    masked: tuple[str, ...] = ()
 
 
 class OpenerPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -154,6 +156,8 @@ class OpenerPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         source: The content of its file; empty for a function of an installed package.
         imports: The content of the user's files that it imports, by relative path.
         arguments: The values of --arg, as the user has written them.
+        checks_attributes: Whether a CF attribute that may not fit a result's values is an error.
+            Otherwise it applies, as it did to the training data.
     """
 
     name: Annotated[str, Meta(max_length=5000, pattern=r"^[^\x00-\x1f]+:\w+\Z")]
@@ -161,6 +165,7 @@ class OpenerPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     source: bytes = b""
     imports: Mapping[Text, bytes] = {}
     arguments: Mapping[str, str] = {}
+    checks_attributes: bool = False
 
 
 class AxisPick(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -245,6 +250,10 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     @property
     def label_columns(self) -> tuple[str, ...]:
         return tuple(name for name, column in self.columns.items() if column.role == "label")
+
+    def has_double(self, names: Iterable[str]) -> bool:
+        """Return whether one of these columns needs float64."""
+        return any(self.column(name).double for name in names)
 
     def case_rule(self, name: str) -> str | None:
         """Return the `form` that says whether letter case tells the classes of a field apart."""

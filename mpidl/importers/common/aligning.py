@@ -143,6 +143,27 @@ def _report_fields(
     return source
 
 
+def require_one_order(source: Source, picks: Sequence[AxisPick]) -> None:
+    """Raise DataError if the files of a new dataset keep an axis in different orders."""
+    findings = []
+    for joined in _list_joined(source):
+        findings += [(*each, joined.origin) for each in joined.unaligned.values()]
+    for name, other in _list_pairs(source):
+        result = _compare_fields(source, name, other, picks, aligns=False)
+        result.different |= compare_axis_order(source.grid(name), source.grid(other))
+        findings.append((_locate(source, name), result, _locate(source, other)))
+    for here, result, there in findings:
+        if sides := result.misordered:
+            raise DataError(
+                f"cannot align the order of {describe_sides(sides, here, there)}",
+                file=here,
+                option=BY_POSITION,
+                remedy=f"give all files one order, or add {BY_POSITION} if it does not matter. An "
+                "axis is aligned only if all fields have its coordinate, and if no integer field "
+                "or class may refer to its positions",
+            )
+
+
 def _list_numeric_axes(grid: FieldGrid) -> set[str]:
     names = grid.coordinates.keys() & grid.names
     return {name for name in names if grid.array(name).dtype.kind != "S"}

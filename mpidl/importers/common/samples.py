@@ -208,13 +208,13 @@ def _read(store: SampleStore, columns: Mapping[str, _FieldLayout], start: int, s
 
 
 def pad_ragged(
-    source: Source, fill: float, shapes: Mapping[str, Shape], *, masks_labels: bool = False
+    source: Source, fill: float, shapes: Mapping[str, Shape], masked: Collection[str] = ()
 ) -> Source:
     """Return the source with its ragged fields, except strings, padded to one shape.
 
     Args:
         shapes: The padded shapes of some fields; default: the longest lengths of all samples.
-        masks_labels: Pad labels of floats with NaN instead, so that the loss ignores the padding.
+        masked: Labels to pad with NaN instead if they are floats, so that the loss ignores it.
 
     Raises:
         DataError: A field cannot hold `fill`, or has a sample that exceeds its shape.
@@ -234,8 +234,8 @@ def pad_ragged(
                 "with augment.patch and data.tile"
             )
             raise DataError(what, column=name, option="--like", remedy=remedy)
-    masked = [n for n, f in fields.items() if f.role == "label" and f.dtype.startswith("float")]
-    fills = dict.fromkeys(fields, fill) | dict.fromkeys(masked if masks_labels else (), np.nan)
+    masked = [n for n, f in fields.items() if n in masked and f.dtype.startswith("float")]
+    fills = dict.fromkeys(fields, fill) | dict.fromkeys(masked, np.nan)
 
     def pad(name: str, array: Any, start: int) -> Any:
         return array.padded(fills[name], shapes[name]) if name in fields else array
@@ -243,8 +243,7 @@ def pad_ragged(
     # JSON has only finite numbers.
     stored = {n: {"pad": value if np.isfinite(value) else str(value)} for n, value in fills.items()}
     padded = source.with_arrays(pad).with_slices(stored)
-    if masks_labels:
-        padded = padded.with_metadata({name: {"is_padded": True} for name in masked})
+    padded = padded.with_metadata({name: {"is_padded": True} for name in masked})
     if may_be_mark(fill, fill):  # as the user's own choice, it is no undeclared sentinel
         data = {n: ArrayPlan(kind="number") for n, f in fields.items() if f.role == "feature"}
         padded = replace(padded, plan=(padded.plan or OPEN).with_words(ReadingPlan(arrays=data)))

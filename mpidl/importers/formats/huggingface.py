@@ -588,8 +588,9 @@ class ColumnStream:
     ) -> ColumnStream:
         """Open the column `text`, else that of `plan`, the only one, or "text". Collective."""
         where = name_files(paths)
+        reading = {"encoding": encoding, "is_corpus": True}
         with together(context, f"opening {where}"):
-            table = _peek(paths[:1], {"encoding": encoding})
+            table = _peek(paths[:1], reading)
             first_columns = tuple(table.names)
             strings = [column.name for column in table.schema if _is_string(column.type)]
             planned = [name for name in strings if plan.column(name).kind == "text"] or strings
@@ -601,7 +602,7 @@ class ColumnStream:
             if isinstance(table, ArrowTable):
                 table = ArrowTable(paths)
         if not isinstance(table, ArrowTable):
-            with RecordFiles(paths, context, {"encoding": encoding}) as files:
+            with RecordFiles(paths, context, reading) as files:
                 table = StreamedTable(files, context, [name])
         table.share = (0, 1) if context is None else (context.rank, context.size)
         lengths, are_open = _measure_texts(table, name, where, context)

@@ -23,6 +23,7 @@ from mpidl.data.sources.source import (
     Roles,
     Source,
     name_files,
+    refuse_sealed,
 )
 from mpidl.errors import DataError
 from mpidl.importers.common.aligning import (
@@ -63,7 +64,7 @@ from mpidl.importers.opener.file import FileResults, find_results
 from mpidl.importers.tables.importer import TableImporter, open_apart, open_paired
 from mpidl.importers.tables.source import TableFile
 from mpidl.options import Section
-from mpidl.storage import current_operation, is_sealed
+from mpidl.storage import current_operation
 
 _ROLE_KEYS = {field.name for field in fields(Roles)}
 _REQUEST_KEYS = {"format", "channels", "aligned_axes", "context"}
@@ -158,7 +159,7 @@ def _open_inputs(request: ReadRequest) -> Source:
             roles = replace(roles, labels=(*roles.labels, *marked))
         check_roles(roles, where)
         if not importer.DECRYPTS:
-            _reject_sealed(paths)
+            refuse_sealed(paths, "files of its format can be read only in plaintext")
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
     source = _import(importer, replace(request, roles=roles), options)
     with together(context, f"opening {where}"):
@@ -181,15 +182,6 @@ def _open_inputs(request: ReadRequest) -> Source:
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = _with_opener(with_past_fields(source, copied), results)
         return source if roles.known else check_plan_applies(source, roles, where)
-
-
-def _reject_sealed(paths: Sequence[Path]) -> None:
-    if sealed := next(filter(is_sealed, paths), None):
-        raise DataError(
-            "is encrypted, and files of its format can be read only in plaintext",
-            file=sealed,
-            remedy="decrypt it with 'mpidl unseal', and encrypt the output with --seal-for",
-        )
 
 
 def _find_files(request: ReadRequest) -> Sequence[Path]:

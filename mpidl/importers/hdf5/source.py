@@ -162,14 +162,15 @@ def _note_unwritten(
     texts = []
     for field in (field for field in fields.values() if field.unwritten):
         chosen, rows = samples.pair(field)
-        is_deciding = may_be_lost and any(field is each for each in deciding)
+        is_deciding = any(field is each for each in deciding)
         for block, low, high in overlaps([0, *np.cumsum(rows).tolist()], start, stop):
             if unwritten := field.unwritten.get(chosen[block]):
                 is_whole = (
                     field.arrays.sample_axis is None or field.arrays.matches[0].row is not None
                 )
                 text = unwritten.describe() if is_whole else unwritten.describe(low, high)
-                texts.append(text if is_deciding else text.removesuffix(LOST))
+                is_lost = is_deciding and (may_be_lost or not unwritten.is_masked)
+                texts.append(text if is_lost else text.removesuffix(LOST))
     notes = note_unwritten(texts)
     if samples.main.arrays.matches[0].row is not None:
         return notes  # they cover whole arrays, and not only the rows that the table lists

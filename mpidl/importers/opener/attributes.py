@@ -31,15 +31,15 @@ def doubt_attributes(
     attributes: Mapping[str, Any],
     encoding: Mapping[str, Any],
     *,
-    is_trained: bool,
+    trusts: bool,
 ) -> list[str]:
-    """Return a warning for each attribute that changes stored values, or whose units are unknown.
+    """Return a warning for each attribute that is trusted, or ignored for its unknown units.
 
     Args:
-        is_trained: Whether a model or a dataset was made with these attributes in effect.
+        trusts: Apply doubtful attributes, because they were applied to the training data.
 
     Raises:
-        DataError: An attribute would change values that do not come straight from a file.
+        DataError: An attribute would change values that may not come straight from a file.
     """
     if values.dtype.kind not in "iuf":
         return []
@@ -51,7 +51,7 @@ def doubt_attributes(
     errors: list[DataError] = []
 
     def doubt(text: str, remedy: str) -> None:
-        if is_stored or is_trained:
+        if trusts:
             warnings.append(_warn(text, remedy))
         else:
             errors.append(DataError(text, column=name, remedy=remedy))

@@ -19,7 +19,7 @@ from mpidl.base.usercode.code import explain
 from mpidl.comm import phases
 from mpidl.comm.context import Context, together
 from mpidl.data.schema.manifest import holds_dataset
-from mpidl.data.sources.source import gather_ranks, require_existing
+from mpidl.data.sources.source import gather_ranks, refuse_sealed, require_existing
 from mpidl.data.storage.stalls import StallReporter
 from mpidl.errors import DataError
 from mpidl.importers.opener.conversion import (
@@ -31,7 +31,7 @@ from mpidl.importers.opener.conversion import (
 from mpidl.importers.opener.file import FileResults, ResultKind, other_variables_error, with_results
 from mpidl.importers.opener.function import Opener
 from mpidl.importers.opener.spool import ArraySpool, SpooledArray, open_spool
-from mpidl.storage import SealFor, choose_protection, current_operation, is_sealed, refuse_plain
+from mpidl.storage import SealFor, choose_protection, current_operation, refuse_plain
 
 MAX_EXAMINED = 1000  # files of an input folder that are tested for encryption
 _FAILED = "failed"  # a file in the spool, which makes the other ranks skip their remaining files
@@ -109,14 +109,8 @@ def _check_input(path: Path) -> None:
     if holds_dataset(path):
         what = "is a sharded dataset, which cannot be combined with files that a function reads"
         raise DataError(what, file=path, option="--open", remedy="shard the files separately")
-    for file in islice(path.rglob("*"), MAX_EXAMINED) if path.is_dir() else [path]:
-        if file.is_file() and is_sealed(file):
-            raise DataError(
-                "is encrypted, so the function of --open cannot read it",
-                file=file,
-                option="--open",
-                remedy="decrypt it with 'mpidl unseal', and encrypt the output with --seal-for",
-            )
+    files = islice(path.rglob("*"), MAX_EXAMINED) if path.is_dir() else [path]
+    refuse_sealed(filter(Path.is_file, files), "the function of --open cannot read it", "--open")
     refuse_plain(path)
 
 
@@ -158,7 +152,9 @@ def _spool_file(
     with _reporting_errors(path, opener):
         returned = opener(argument)
     if not isinstance(returned, Iterator):
-        return _spool_result(returned, path, opener.describe(), spool, opener.is_trained)
+        return _spool_result(
+            returned, path, opener.describe(), spool, not opener.plan.checks_attributes
+        )
     file = None
     while True:
         with _reporting_errors(path, opener):
@@ -170,7 +166,7 @@ def _spool_file(
         frame = getattr(returned, "gi_frame", None)
         is_in_function = frame and frame.f_code is getattr(opener.function, "__code__", None)
         origin = opener.describe(frame.f_lineno if frame and is_in_function else None)
-        part = _spool_result(value, path, origin, spool, opener.is_trained)
+        part = _spool_result(value, path, origin, spool, not opener.plan.checks_attributes)
         del value  # before the function computes the next result
         if file is None:
             file = part
@@ -205,7 +201,7 @@ def _check_kind(path: Path, origin: str, kind: ResultKind, expected: ResultKind)
 
 
 def _spool_result(
-    value: Any, path: Path, origin: str, spool: ArraySpool, is_trained: bool
+    value: Any, path: Path, origin: str, spool: ArraySpool, trusts: bool
 ) -> _SpooledFile:
     kind = find_result_kind(value)
     if kind is None:
@@ -219,7 +215,7 @@ def _spool_result(
         )
     warnings: list[str] = []
     try:
-        converted = _convert(kind, value, warnings.append, is_trained)
+        converted = _convert(kind, value, warnings.append, trusts)
     except DataError as error:
         what = f"the result of {origin} {error.what}"
         raise DataError(what, file=path, column=error.column, remedy=error.remedy) from None
@@ -253,9 +249,9 @@ def _spool_result(
     return _SpooledFile(kind, frozenset(names), [arrays], warnings)
 
 
-def _convert(kind: ResultKind, value: Any, warn: Callable[[str], None], is_trained: bool) -> Any:
+def _convert(kind: ResultKind, value: Any, warn: Callable[[str], None], trusts: bool) -> Any:
     if kind == "Dataset":
-        return convert_dataset(value, warn, is_trained=is_trained)
+        return convert_dataset(value, warn, trusts=trusts)
     if kind == "DataFrame":
         from mpidl.importers.tables.stored import decode_pandas_categories
 

@@ -97,7 +97,7 @@ def convert_dataset(
     dataset: Dataset,
     warn: Callable[[str], None] = logger.shared_warning,
     *,
-    is_trained: bool = False,
+    trusts: bool = False,
 ) -> Dataset:
     """Return a Dataset in memory, without indexes, and with times as numbers in CF units.
 
@@ -105,7 +105,7 @@ def convert_dataset(
 
     Args:
         warn: Receives a warning for each attribute that may not fit the values.
-        is_trained: See `doubt_attributes`.
+        trusts: See `doubt_attributes`.
     """
     indexes = dataset.xindexes
     stacked = [str(dim) for dim in dataset.dims if dim in indexes and indexes.is_multi(dim)]
@@ -115,7 +115,7 @@ def convert_dataset(
     variables = {}
     for name, variable in dataset.variables.items():
         if name not in stacked:
-            converted = _convert_variable(variable, str(name), warn, is_trained)
+            converted = _convert_variable(variable, str(name), warn, trusts)
             # `read_xarray_grid` gives a variable only the scalar coordinates that it lists.
             own = [n for n in listed[name] if n in dataset.coords] + unlisted
             converted.encoding["coordinates"] = " ".join(own)
@@ -147,7 +147,7 @@ def _list_coordinates(variable: Variable) -> list[str]:
 
 
 def _convert_variable(
-    variable: Variable, name: str, warn: Callable[[str], None], is_trained: bool
+    variable: Variable, name: str, warn: Callable[[str], None], trusts: bool
 ) -> Variable:
     import xarray
 
@@ -168,9 +168,7 @@ def _convert_variable(
         values = np.array([v if isinstance(v, bytes) else str(v) for v in values.tolist()])
     else:
         values = convert_array(values, name)
-        for text in doubt_attributes(
-            name, values, attributes, variable.encoding, is_trained=is_trained
-        ):
+        for text in doubt_attributes(name, values, attributes, variable.encoding, trusts=trusts):
             warn(text)
         for key in RANGE_ATTRIBUTES:
             if has_packed_range(values, attributes.get(key)):

@@ -39,14 +39,12 @@ class Opener:
     Attributes:
         arguments: The values of --arg. The plan has only hashes of the credentials among them.
         folder: The working directory after the function's file was executed.
-        is_trained: Whether a model or an earlier dataset remembers a function.
     """
 
     function: Callable[..., object]
     plan: OpenerPlan
     arguments: Mapping[str, str] = field(repr=False)
     folder: Path = field(default_factory=Path.cwd)
-    is_trained: bool = False
 
     def locate(self, path: Path) -> Path:
         """Return an input's path. One that does not exist may be relative to `folder`."""
@@ -120,7 +118,7 @@ class OpenerChoice:
                 function = _load(_recall(stored, warns=is_root))
                 arguments = {**stored.arguments, **self.arguments}
                 plan = structs.replace(stored, arguments=hide_credentials(arguments))
-                opener = Opener(function, plan, arguments, is_trained=stored is not None)
+                opener = Opener(function, plan, arguments)
             _check_parameters(opener)
         if is_root and (not self.name or opener.arguments != self.arguments):
             logger.notice(f"reading the files like the training data: {write_options(opener.plan)}")
@@ -151,13 +149,19 @@ class OpenerChoice:
         if stored is not None and stored.name.endswith(f":{code.attribute}"):
             kept = {key: text for key, text in stored.arguments.items() if _takes(function, key)}
             arguments = kept | arguments
+        is_changed = stored is None or stored.sha256 != code.sha256
         plan = OpenerPlan(
-            self.name, code.sha256, code.content, imports, hide_credentials(arguments)
+            self.name,
+            code.sha256,
+            code.content,
+            imports,
+            hide_credentials(arguments),
+            checks_attributes=is_changed or bool(stored and stored.checks_attributes),
         )
         if is_root:
             with chdir(folder):  # the file may have changed it
                 record_use(code, _describe_use(plan))
-        return Opener(function, plan, arguments, is_trained=stored is not None)
+        return Opener(function, plan, arguments)
 
 
 def write_options(plan: OpenerPlan) -> str:

@@ -28,6 +28,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.importers.common.aligning import (
     align_source,
     check_step,
+    require_one_order,
 )
 from mpidl.importers.common.row_ids import require_same_ids
 from mpidl.importers.common.samples import pad_ragged
@@ -46,7 +47,7 @@ from mpidl.importers.planning.matching import (
 )
 from mpidl.importers.planning.recall import open_as_planned, with_file_plan
 from mpidl.importers.planning.series_checks import check_snapshots, check_windows
-from mpidl.importers.planning.split_choice import SplitChoice
+from mpidl.importers.planning.split_choice import SplitChoice, refuse_split_names
 
 ALL_ROWS = (0, None)
 OpenCode = Callable[[dict[str, Any]], Source]  # takes the arguments of `open_source`
@@ -195,11 +196,15 @@ class _Planner:
             source = replace(source, notes=(*source.notes, *self._note_unused(source)))
             if not self._by_position and (context is None or context.is_root):
                 require_same_ids(source, self._windows is not None)
+            if earlier is None:
+                refuse_split_names(source, self._choice.plan, self._choice.features)
+            if earlier is None and not self._by_position:
+                require_one_order(source, self._choice.plan.picks)
             if pad is not None:
                 self._check_padded_classes(source, pad)
                 fields = earlier.fields if earlier else {}
                 shapes = {name: field.shape for name, field in fields.items()}
-                source = pad_ragged(source, pad, shapes, masks_labels=self._masks_padding(source))
+                source = pad_ragged(source, pad, shapes, self._list_masked(source))
             if earlier is not None:
                 source = fit_to(source, earlier, self.where)
                 source = replace(source, notes=(*source.notes, *self._note_added(source, earlier)))
@@ -224,12 +229,13 @@ class _Planner:
                     + write_option("--read", name, "class"),
                 )
 
-    def _masks_padding(self, source: Source) -> bool:
-        """Return whether padded labels are missing, and not numbers as the user or --like says."""
+    def _list_masked(self, source: Source) -> list[str]:
+        """Return the labels whose padding is missing, and no number as the user or --like says."""
+        labels = [name for name, field in source.fields.items() if field.role == "label"]
         if self._earlier is not None:
-            return any(field.present < 1 for field in self._earlier.fields.values())
-        labels = (name for name, field in source.fields.items() if field.role == "label")
-        return all(self._choice.plan.array(name).kind != "number" for name in labels)
+            earlier = self._earlier.fields
+            return [name for name in labels if name in earlier and earlier[name].present < 1]
+        return [name for name in labels if self._choice.plan.array(name).kind != "number"]
 
     def _note_added(self, source: Source, earlier: Manifest) -> list[str]:
         """Name the features that the dataset of --like has not selected. Programs may read them."""

@@ -49,7 +49,7 @@ def with_file_plan(
         options={key: specified[key] for key in get_args(FileOption) if key in specified},
         axes={name: names for name, names in axes.items() if names},
         pad="" if pad is None else str(pad),
-        masks_labels=any(known.get("is_padded") for known in source.metadata.values()),
+        masked=tuple(name for name, known in source.metadata.items() if known.get("is_padded")),
         windows=windows and (windows.frames, windows.ahead),
     )
     if files == FilePlan():
@@ -258,7 +258,7 @@ def _padded(source: Source, files: FilePlan) -> Source:
     source = with_variable_axes(source, variable)
     if not files.pad:
         return source
-    return pad_ragged(source, float(files.pad), files.shapes, masks_labels=files.masks_labels)
+    return pad_ragged(source, float(files.pad), files.shapes, files.masked)
 
 
 def _count_fit(source: Source, files: FilePlan, *, has_labels: bool) -> int:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from mpidl.comm.context import Context, together
-from mpidl.data.schema.plan import OPEN, SeriesPlan
+from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.places import PLACE_NAMES, TRAJECTORY
@@ -111,7 +111,7 @@ class SplitChoice:
                 if self.seed and not self.shuffle:
                     notes.append("--seed has no effect without fractions in --split")
                 parts = self._read_column(source, notes)
-            notes += self._note_inputs(source, features)
+            notes += self._note_input(source, features)
             if self.group not in (None, *PLACE_NAMES) and (places := source.places):
                 source = replace(source, places=replace(places, ids=(*places.ids, self.group)))
             source = replace(source, notes=(*source.notes, *notes)) if notes else source
@@ -119,30 +119,21 @@ class SplitChoice:
                 "": source
             }
 
-    def _note_inputs(self, source: Source, features: Collection[str]) -> list[str]:
-        """Return a note on each input that decides the split, or that holds names of splits."""
+    def _note_input(self, source: Source, features: Collection[str]) -> list[str]:
+        """Return a note if the number or array that decides the split is also an input."""
         columns = (source.plan or OPEN).columns
-        inputs = {name: plan.words for name, plan in columns.items() if plan.role == "feature"}
-        if self.column and not columns:
-            inputs = {name: () for name, field in source.fields.items() if field.role == "feature"}
-        notes = []
-        for name, words in inputs.items():
-            splits = {_FOLDERS.get(word.lower()) for word in words}
-            # A dropped array is not read, so it could no longer decide the split.
-            remedy = "add " + write_option("--read", name, "drop" if columns else "other")
-            if name in features:
-                remedy = "omit it from --feature"
-            if name == self.column:  # a number, or a category that --feature names
-                notes.append(
-                    f"{name!r} decides the split, but is also an input, whose held-out values the "
-                    f"model never sees; to ignore it, {remedy}"
-                )
-            elif splits > {"train"} and None not in splits:
-                notes.append(
-                    f"{name!r} holds the names of splits, but is only an input; to split by it, "
-                    f"use --split {shlex.quote(name)}, and {remedy}"
-                )
-        return notes
+        name = self.column
+        used = (columns or source.fields).get(name) if name else None
+        if used is None or used.role != "feature":
+            return []
+        # A dropped array is not read, so it could no longer decide the split.
+        remedy = "add " + write_option("--read", name, "drop" if columns else "other")
+        if name in features:
+            remedy = "omit it from --feature"
+        return [
+            f"{name!r} decides the split, but is also an input, whose held-out values the model "
+            f"never sees; to ignore it, {remedy}"
+        ]
 
     def _divide(
         self, source: Source, rows: Source, strata: list[Indices] | None, notes: list[str]
@@ -233,6 +224,25 @@ class SplitChoice:
         if self.text is None:
             notes.append(f"the column {name!r} assigns the splits; --split overrides it")
         return _without_leaks(source, parts, keys, notes)
+
+
+def refuse_split_names(source: Source, plan: ReadingPlan, features: Collection[str]) -> None:
+    """Reject a column with the names of splits as an input, unless the user's options ask for it.
+
+    Its test rows would otherwise be trained on.
+    """
+    for name, column in (source.plan or OPEN).columns.items():
+        splits = {_FOLDERS.get(word.lower()) for word in column.words}
+        is_open = not (name in features or plan.column(name).kind or plan.column(name).role)
+        if column.role == "feature" and is_open and splits > {"train"} and None not in splits:
+            raise DataError(
+                f"the column {name!r} holds the names of splits, but would only be an input",
+                column=name,
+                option="--split",
+                remedy=f"to split by it, use --split {shlex.quote(name)}; to ignore it, add "
+                f"{write_option('--read', name, 'drop')}; to train on it, add "
+                + write_option("--read", name, "word"),
+            )
 
 
 def _with_groups(source: Source, name: str, groups: Indices) -> Source:

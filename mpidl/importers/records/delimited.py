@@ -16,7 +16,6 @@ from pathlib import Path
 import msgspec
 from msgspec import structs
 
-from mpidl.base.log import WarningText
 from mpidl.errors import DataError
 from mpidl.importers.records.reader import (
     END,
@@ -28,7 +27,6 @@ from mpidl.importers.records.reader import (
     TextReader,
 )
 from mpidl.importers.records.record import UNDECODABLE_RECORD, FileRecord, is_unicode
-from mpidl.importers.tables.columns.summaries import SUMMARY
 from mpidl.importers.tables.text.blocks import TextRows
 from mpidl.importers.tables.text.content import TextBytes
 from mpidl.importers.tables.text.dialect import SAMPLE, Dialect, find_dialect
@@ -39,6 +37,7 @@ _SEPARATORS = f"{_SINGLE},;\t|"
 _SAMPLE_BYTES = 1 << 15  # at each end of the file, unless that gives too few lines
 _TOP = 40  # lines among which the header is searched
 _NAME = re.compile(r"[\w.-]*")
+_POSITION = re.compile(r"column\d+")  # a field of a file without a header
 _SKIPPED = {
     "comments": "comment line(s) among the rows are skipped",
     "headers": "row(s) are skipped: repeated headers",
@@ -63,7 +62,6 @@ class CsvFormat(msgspec.Struct, tag=True):
     above: frozenset[tuple[str, ...]]
     stop: int
     notes: list[str]
-    warnings: list[str]
     is_padded: bool
     is_multiline: bool
     guesses_quoting: bool
@@ -97,15 +95,13 @@ def detect_csv(text: TextBytes, hints: TextHints) -> CsvFormat:
     _check_names(names, text.path)
     mark = rows.dialect.separator
     padded = (f"{mark} {quote}{name}" for name in names[1:] for quote in ("", '"'))
-    notes = rows.header.notes
     return CsvFormat(
         structs.replace(TextFormat.of(text), start=(rows.start, rows.lines)),
         rows.dialect,
         names,
         rows.header.above | ({("```",)} if lines[0].startswith("```") else set()),  # Markdown
         rows.stop,
-        [note for note in notes if not isinstance(note, WarningText)],
-        [str(note) for note in notes if isinstance(note, WarningText)],
+        list(rows.header.notes),
         is_padded=any(part in re.sub(" +", " ", "".join(lines[: rows.lines])) for part in padded),
         is_multiline=hints.quoted and any(line.count('"') % 2 for line in lines),
         guesses_quoting=is_quoted is None,
@@ -113,30 +109,32 @@ def detect_csv(text: TextBytes, hints: TextHints) -> CsvFormat:
 
 
 def _detect_records(text: TextBytes, raw: list[bytes], hints: TextHints) -> TextRows:
-    """Detect the rows, with a warning if the first or the last one may be misjudged."""
+    """Detect the rows.
+
+    Raises:
+        DataError: The first row has numbers, and may be a header or a sample.
+    """
     tail_bytes = _SAMPLE_BYTES + 1000 * (hints.lines.skip_footer or 0)
     rows = detect_rows(text, raw, hints, tail_bytes)
-    notes = list(rows.header.notes)
-    if not rows.header.named and hints.header is None:
-        lines = (line.decode(errors="replace") for line in raw[rows.lines :])
-        table = [rows.dialect.cells(line) for line in lines if not rows.dialect.is_skipped(line)]
-        if _has_numbered_header(table):
-            return _detect_records(text, raw, structs.replace(hints, header=True))
-        notes = [note for note in notes if "(--header" not in note]
-        notes.append(
-            WarningText(
-                "the first row is read as a sample, with the fields column1, column2 and so "
-                "on; pass --header if it names the columns, or else --no-header"
-            )
+    if rows.header.named or hints.header is not None:
+        return rows
+    lines = (line.decode(errors="replace") for line in raw[rows.lines :])
+    table = [rows.dialect.cells(line) for line in lines if not rows.dialect.is_skipped(line)]
+    if _has_numbered_header(table):
+        return _detect_records(text, raw, structs.replace(hints, header=True))
+    first = table[0] if table else []
+    is_positional = any(map(_POSITION.fullmatch, hints.expected))
+    has_prose = not all(map(_NAME.fullmatch, first))
+    is_sample = hints.is_corpus or (is_positional and has_prose)
+    if any(map(rows.dialect.is_number, first)) and not is_sample:
+        raise DataError(
+            f"the first row ({first[0][:20]!r}, ...) has numbers, and may be a header or a sample",
+            file=text.path,
+            option="--header",
+            remedy="add --header if it names the columns; or --no-header, which gives the fields "
+            "column1, column2 and so on",
         )
-    if hints.lines.skip_footer is None and rows.dialect.width > 1 and not rows.dialect.counted:
-        offset, line = rows.last_line
-        if any(map(SUMMARY.fullmatch, rows.dialect.cells(line)[:1])):
-            what = "is skipped as a total; --skip-footer 0 keeps it"
-            if offset < rows.stop:
-                what = "is read as a sample; if it is a total, pass --skip-footer 1"
-            notes.append(WarningText(f"the last row {what}"))
-    return replace(rows, header=replace(rows.header, notes=tuple(notes)))
+    return rows
 
 
 def _has_numbered_header(table: Sequence[list[str]]) -> bool:
@@ -359,4 +357,4 @@ class _CsvReader(TextReader):
         notes = [f"{self.seen[key]} {text}" for key, text in _SKIPPED.items() if self.seen[key]]
         if not self.format.dialect.quoted:
             notes.append("the file has no quoting: each line is a record, and quotes are text")
-        return [*self.format.notes, *map(WarningText, self.format.warnings), *notes]
+        return [*self.format.notes, *notes]

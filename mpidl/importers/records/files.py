@@ -88,6 +88,7 @@ def _read_hints(options: Mapping[str, Any], expected: Collection[str]) -> TextHi
         parse_separator(options.get("separator") or ""),
         (*(named or (*expected, *_USUAL_FIELDS)), *options.get("label", ())),
         LinePlan(*map(options.get, LinePlan.__struct_fields__)),
+        is_corpus=options.get("is_corpus", False),
     )
 
 

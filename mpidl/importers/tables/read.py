@@ -54,9 +54,9 @@ from mpidl.importers.tables.columns.kinds import is_doubtful_date, is_id
 from mpidl.importers.tables.columns.layout import (
     Planner,
     TableLayout,
-    group_notes,
     list_unknown,
     not_a_time,
+    note_column,
 )
 from mpidl.importers.tables.columns.names import match_names
 from mpidl.importers.tables.columns.profile import TIMES, Profile
@@ -224,12 +224,12 @@ def _without_counters(
         layout = _settle_dates(table, planner, planner.plan(layout.arrays))
     remedy = "; to ignore it, add --read NAME=drop" if len(layout.fields.slots) > 1 else ""
     notes = [
-        (name, f"a feature, but it may be an id, as {why}{remedy}")
+        note_column(name, f"a feature, but it may be an id, as {why}{remedy}")
         for name in names
         if name not in (*planner.counters, table.roles.split_by)
         if (why := why_identifier(name, values[name]))
     ]
-    return layout._replace(notes=(*layout.notes, *group_notes(notes)))
+    return layout._replace(notes=(*layout.notes, *notes))
 
 
 def _may_identify(name: str, planner: Planner) -> bool:

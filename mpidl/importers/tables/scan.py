@@ -17,10 +17,11 @@ from pyarrow import compute
 
 from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import MAX_CLASSES
+from mpidl.data.schema.missing import are_marks
 from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.sources.source import gather_ranks
 from mpidl.errors import DataError
-from mpidl.importers.tables.arrays import commas_to_points, matches, one
+from mpidl.importers.tables.arrays import commas_to_points, matches, one, to_numpy
 from mpidl.importers.tables.columns.dates import is_text
 from mpidl.importers.tables.columns.encoding import Encoder, spell
 from mpidl.importers.tables.columns.kinds import DecimalMarks, find_marks, is_clock, is_id
@@ -34,6 +35,8 @@ from mpidl.importers.tables.columns.profile import (
     describe_cells,
     is_gap,
     merge,
+    needs_float64,
+    to_numbers,
 )
 from mpidl.importers.tables.source import TableFile
 from mpidl.importers.tables.text.table import TextTable
@@ -130,6 +133,7 @@ def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> tuple[dic
     are_integers, are_short = (integer | gap).all(axis=1), (short | gap).all(axis=1)
     # Parsed floats count as proof of their decimal mark, so the sample must contain such a proof
     are_floats = point.any(axis=1) & (point & ~grouped)[are_plain].any()
+    numbers = to_numpy(to_numbers(cells, POINT)).reshape(len(wanted), -1)
     types: dict[str, Any] = {}
     for index, (name, specified, is_label, gaps, names_series) in enumerate(wanted):
         if is_id(name, specified) or specified.kind in ("id", "date", "text", "drop"):
@@ -142,9 +146,16 @@ def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> tuple[dic
         elif are_floats[index] and specified.form in (None, form):
             if form == COMMA and re.search(r"\d[.,]\d", " ".join(gaps)):
                 continue  # a missing value such as -99,9 is compared as a string
-            is_exact = is_label or names_series or is_clock(name)
+            is_exact = is_label or names_series or is_clock(name) or specified.double
+            is_exact = is_exact or _may_be_narrow(numbers[index])
             types[name] = arrow.float64() if is_exact else arrow.float32()
     return types, form
+
+
+def _may_be_narrow(numbers: NDArray[Any]) -> bool:
+    """Return whether a sample of a column shows that it may need float64."""
+    numbers = numbers[np.isfinite(numbers) & ~are_marks(numbers)]
+    return not len(numbers) or needs_float64(numbers.min(), numbers.max())
 
 
 def scan_columns(
@@ -239,7 +250,8 @@ def _encode_short(
     for name, batches in kept.items():
         if 0 < sum(map(len, batches)) <= SAMPLE and len({cells.type.id for cells in batches}) == 1:
             _, _, plan, gaps, is_label, _ = encoders[name]
-            key = plan.kind, plan.form, plan.unit, plan.words, gaps, is_label, batches[0].type.id
+            is_exact = is_label or plan.double
+            key = plan.kind, plan.form, plan.unit, plan.words, gaps, is_exact, batches[0].type.id
             groups.setdefault(key, []).append(name)
     parts: dict[str, list[NDArray[Any]]] = {}
     for names in groups.values():

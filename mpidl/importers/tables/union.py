@@ -31,7 +31,7 @@ from mpidl.importers.tables.columns.kinds import (
     is_row_index,
     plan_numbers,
 )
-from mpidl.importers.tables.columns.layout import group_notes
+from mpidl.importers.tables.columns.layout import note_column
 from mpidl.importers.tables.columns.names import match_names
 from mpidl.importers.tables.columns.profile import Place
 from mpidl.importers.tables.scan import WantedColumn, read_whole, scan_columns, shifted
@@ -84,7 +84,7 @@ class UnitedTable(HeldTable):
         for name in self.names:
             lacking = [p for p, table in zip(self.paths, tables, strict=True) if name not in table]
             if lacking and _is_read(name, roles):
-                gaps.append((name, self._note_absent(name, lacking, roles)))
+                gaps.append(note_column(name, self._note_absent(name, lacking, roles)))
             kinds = {table[name].type for table in tables if name in table}
             if len(kinds) > 1 and any(map(is_array, kinds)):
                 what = f"the column {name!r} holds {' and '.join(sorted(map(str, kinds)))}"
@@ -96,7 +96,7 @@ class UnitedTable(HeldTable):
         self.schema, self.total = self._table.schema, sum(self.lengths)
         if len(tables) > 1 and not is_paired:
             notes.append(f"{len(parts)} files differ in format or columns: each is read on its own")
-        self.notes = tuple(dict.fromkeys([*notes, *group_notes(gaps)]))
+        self.notes = tuple(dict.fromkeys([*notes, *gaps]))
 
     def _note_absent(self, name: str, lacking: Sequence[Path], roles: Roles) -> str:
         """Return a note on a column that some files lack, or raise if it may not have gaps."""

@@ -57,7 +57,7 @@ def regroup_columns(source: Source, task: Task) -> Source:
     if not fields:
         return source
     columns = _locate_columns(source)
-    # A table's features are float32, so these are read again.
+    # A table's features are usually float32, so these are read again.
     exact = [f.name for f in fields if task.dtype == np.float64 or f.is_far_from_zero]
     read_exactly = source.values and cache(source.values)
 

@@ -84,12 +84,20 @@ class Processor:
 
     @classmethod
     def for_model(
-        cls, model: Any, kind: ModelKind, folder: ModelFolder, max_length: int = 0, **settings: Any
+        cls,
+        model: Any,
+        kind: ModelKind,
+        folder: ModelFolder,
+        max_length: int = 0,
+        *,
+        is_trained: bool = False,
+        **settings: Any,
     ) -> Processor:
         """Load the tokenizer or the image processor of a transformers model from its folder.
 
         Args:
             max_length: A limit in tokens, which cannot exceed the model's context length.
+            is_trained: See `open_tokenizer`.
             settings: Further fields of `ProcessorSettings`.
 
         Raises:
@@ -97,7 +105,8 @@ class Processor:
         """
         trusted = folder.trust_remote_code
         if model.main_input_name == "input_ids":
-            tokenizer = open_tokenizer(folder.find(*TOKENIZER_FILES), trust_remote_code=trusted)
+            path = folder.find(*TOKENIZER_FILES)
+            tokenizer = open_tokenizer(path, trust_remote_code=trusted, is_trained=is_trained)
             settings["trust_remote_code"] = trusted
             return cls.for_tokenizer(model, kind, tokenizer, max_length, **settings)
         if model.main_input_name != "pixel_values" or kind in ("causal", "seq2seq"):
@@ -153,7 +162,8 @@ class Processor:
             for name, content in files.items():
                 Path(folder, Path(name).name).write_bytes(content)
             trusted = settings.trust_remote_code
-            return cls(settings, open_tokenizer(Path(folder), trust_remote_code=trusted))
+            tokenizer = open_tokenizer(Path(folder), trust_remote_code=trusted, is_trained=True)
+        return cls(settings, tokenizer)
 
     # --- text, as in `mpidl.generation.text.Coder` ---
     @cached_property
@@ -412,11 +422,14 @@ def find_context_length(model: Any) -> int:
     return length if length > 0 else sys.maxsize
 
 
-def open_tokenizer(path: Path, *, trust_remote_code: bool = False) -> Any:
+def open_tokenizer(path: Path, *, trust_remote_code: bool = False, is_trained: bool = False) -> Any:
     """Load a transformers tokenizer from a folder or a tokenizer.json.
 
+    Args:
+        is_trained: Whether a run has chosen it. A built-in class may then replace remote code.
+
     Raises:
-        ConfigError: The files are missing or invalid.
+        ConfigError: The files are missing or invalid, or the tokenizer needs remote code.
     """
     transformers = load_extra("transformers", "a Hugging Face model")
     with loading("the tokenizer", path):
@@ -429,19 +442,26 @@ def open_tokenizer(path: Path, *, trust_remote_code: bool = False) -> Any:
         raise ConfigError("the folder has no tokenizer files", file=path, remedy=NAME_TOKENIZER)
     config = read_json_config(path / TOKENIZER_FILES[0])
     wanted = config.get("tokenizer_class") or "of its repository"
-    is_replaced = "Tokenizer" in str(config.get("auto_map")) and not trust_remote_code
-    if is_replaced:
-        logger.shared_warning(
-            f"{path}: the tokenizer {wanted} is remote code, so {type(tokenizer).__name__} "
-            "replaces it, and may give other tokens (see --trust-remote-code)"
-        )
+    builtin = type(tokenizer).__name__
+    is_remote = "Tokenizer" in str(config.get("auto_map")) and not trust_remote_code
+    if is_remote and str(wanted).removesuffix("Fast") != builtin.removesuffix("Fast"):
+        what = f"the tokenizer {wanted} is remote code, and {builtin} may give other tokens"
+        if not is_trained:
+            remedy = (
+                "read its .py files; if you trust them, add --trust-remote-code to predict, or "
+                "load the tokenizer in a module of your own to train. If the built-in class is "
+                f"equivalent, delete auto_map from {TOKENIZER_FILES[0]} in a copy of the folder"
+            )
+            raise ConfigError(what, file=path, option="--trust-remote-code", remedy=remedy)
+        logger.shared_warning(f"{path}: {what}")
     return tokenizer
 
 
-def find_tokenizer(name: Path | str) -> Any:
+def find_tokenizer(name: Path | str, *, is_trained: bool = False) -> Any:
     """Load the transformers tokenizer of a file, a folder or a model on the Hub."""
     path = stored_folder(str(name)) or Path(name)
-    return open_tokenizer(path if path.exists() else open_folder(name, weights=False).path)
+    path = path if path.exists() else open_folder(name, weights=False).path
+    return open_tokenizer(path, is_trained=is_trained)
 
 
 def read_messages(value: Any) -> list[dict[str, Any]]:

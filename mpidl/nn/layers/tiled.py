@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from itertools import product
@@ -33,11 +34,10 @@ def measure_margins(model: Model | SkipPath, space: Shape, size: Shape) -> Shape
     """
     margins = [length // 8 for length in size]
     for axis, length in enumerate(size):
-        if length == space[axis] or (reach := _measure_reach(model, size, axis)) <= margins[axis]:
+        if length == space[axis]:
             continue
-        # Pooling gives equal results only if the tiles begin at multiples of its stride.
-        rounded = (-(-reach // multiple) * multiple for multiple in (8, 4, 2, 1))
-        margins[axis] = next((n for n in rounded if 4 * n <= length), reach)
+        # A tile begins at the border of a pooling window, so the reach is measured from one.
+        reach = _measure_reach(model, size, axis, _find_factor(length, length // 2))
         if 2 * reach >= length:
             tile = f"{','.join(map(str, size))}:{min(size) // 8}"
             raise ConfigError(
@@ -47,11 +47,21 @@ def measure_margins(model: Model | SkipPath, space: Shape, size: Shape) -> Shape
                 remedy="choose larger tiles; to accept the difference, set data.tile_margin = "
                 f"{min(size) // 8}, or predict with --tile {tile}",
             )
+        # Pooling gives equal results only if the tiles begin at multiples of its factor, which
+        # exceeds the reach of a single point by at most 1.
+        step = length - 2 * max(reach, margins[axis])
+        factor = _find_factor(length, min(_measure_reach(model, size, axis, 1) + 1, step))
+        margins[axis] = (length - step // factor * factor) // 2
     return tuple(margins)
 
 
-def _measure_reach(model: Model | SkipPath, size: Shape, axis: int) -> int:
-    """Return how far a change at either end of an axis of a tile spreads in the outputs."""
+def _find_factor(length: int, limit: int) -> int:
+    """Return the largest power of two up to `limit` that divides `length`."""
+    return math.gcd(length, 1 << max(0, limit.bit_length() - 1))
+
+
+def _measure_reach(model: Model | SkipPath, size: Shape, axis: int, width: int) -> int:
+    """Return how far a change of `width` points at either end of an axis spreads beyond them."""
     network = model.model if isinstance(model, SkipPath) else model
     random = np.random.default_rng(0)
     shape = (1, *size, network.input_shape[-1])
@@ -64,12 +74,12 @@ def _measure_reach(model: Model | SkipPath, size: Shape, axis: int) -> int:
     inputs = random.normal(size=shape)
     before = predict(inputs)
     reach = 0
-    for end in (0, size[axis] - 1):
+    for direction in (1, -1):
         changed = inputs.copy()
-        np.moveaxis(changed, 1 + axis, 0)[end] *= -8
-        change = np.abs(predict(changed) - before).max(axis=1)
+        np.moveaxis(changed, 1 + axis, 0)[::direction][:width] *= -8
+        change = np.abs(predict(changed) - before).max(axis=1)[::direction]
         places = np.flatnonzero(change > NEGLIGIBLE * change.max())
-        reach = max(reach, int(np.abs(places - end).max(initial=0)))
+        reach = max(reach, int(places.max(initial=0)) + 1 - width)
     return reach
 
 

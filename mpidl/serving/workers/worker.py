@@ -280,7 +280,9 @@ class ServedModel:
         predictor = self.predictor
         self.outputs = choose_outputs(load.outputs, predictor)
         ids = predictor.inputs.ids
-        real = "FP64" if predictor.config.train.precision == "float64" else "FP32"
+        plan = predictor.spec.plan
+        is_double = plan is not None and plan.has_double(plan.columns.keys() - plan.label_columns)
+        real = "FP64" if is_double or predictor.config.train.precision == "float64" else "FP32"
         datatypes = {"int64": "INT64", "bool": "BOOL"}
         inputs = tuple(
             TensorSpec(

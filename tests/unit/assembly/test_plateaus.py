@@ -35,21 +35,18 @@ def test_small_values_and_large_offsets_keep_their_ramps(rng, monkeypatch):
     np.testing.assert_array_equal(actual, fit(x, z.sum(axis=1), **settings).predict(x))
 
 
-@pytest.mark.parametrize("route", ["fit", "loop"])
-@pytest.mark.parametrize("noise", [0, 1e-15, 1e-6])
-def test_an_input_of_rounding_errors_is_constant_or_gets_a_warning(rng, capsys, route, noise):
-    x = rng.normal([0, 0.745124], [1, noise], (300, 2))
-    if route == "fit":
-        run = fit(x, np.sin(x[:, 0]))
-        change = abs(run.predict(x) - run.predict(x * [1, 1 + 1e-14])).max()
-        assert change < 1e-5
-    else:
+@pytest.mark.core("loop")
+@pytest.mark.parametrize("route", ["fit", "ramps", "loop"])
+def test_an_input_of_rounding_errors_is_constant(rng, route):
+    x = rng.normal([0, 0.745124], [1, 1e-15], (300, 2))
+    if route == "loop":
         with ShardWriter("data") as writer:
             writer.append(x=x, y=np.sin(x[:, :1]))
         model = nn.Model([nn.Dense(1)], (2,), mpidl.create_ops("numpy"))
-        mpidl.Normalization.from_dataset(model, "data")
-    is_reported = "[1]' is constant except" in "".join(capsys.readouterr())
-    assert is_reported == (noise == 1e-15 and route == "loop")
+        apply = mpidl.Normalization.from_dataset(model, "data").inputs
+    else:
+        apply = fit(x, np.sin(x[:, 0]), **({"ramps": 8} if route == "ramps" else {})).predict
+    assert abs(apply(x) - apply(x * [1, 1 + 1e-14])).max() < 1e-5
 
 
 @pytest.mark.parametrize(("axes", "columns"), [("y,x", 1), ("y,x", 9), ("x,channel", 1)])

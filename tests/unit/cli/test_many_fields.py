@@ -6,6 +6,7 @@ import pytest
 
 from mpidl.base.log import WarningText, merge_notes
 from mpidl.base.messages import MessageText, Option, parts_of
+from mpidl.importers.tables.columns.layout import note_column
 from tests.support.training.outcome import (
     command,
     in_temporary_folder,  # noqa: F401
@@ -38,8 +39,19 @@ def test_merging_keeps_options_warnings_and_other_notes():
     option = Option("--label", "a")
     skipped = [MessageText(f"{name!r} holds strings and is skipped: ", option) for name in "abc"]
     others = ["plain", "'a' lacks 1 of 9 values", "'b' lacks 2 of 9 values"]
-    others += [WarningText(f"{name!r} is read by position") for name in "abc"]
+    others += [WarningText(f"{name!r} has {n} gaps") for n, name in enumerate("abc")]
     others += [f"{name!r} is not an input, because of {name.upper()}" for name in "abc"]
     first, *rest = merge_notes([*skipped, *others, *skipped, "plain"])
     assert option in parts_of(first) and first.endswith("(likewise 'b', 'c')")
     assert rest == others and isinstance(rest[-4], WarningText)
+
+
+def test_a_merged_note_claims_only_common_values_for_all_names():
+    names = "a", "b c", "d's"
+    (note,) = merge_notes(f"{name!r} lacks {n} values" for n, name in enumerate(names))
+    assert note == """'a' lacks 0 values (likewise 'b c', "d's", with their own values)"""
+    (note,) = merge_notes(
+        note_column(n, WarningText("has 2; add --read NAME=id")) for n in names[:2] + ("e",)
+    )
+    assert note == "column 'a': has 2; add --read a=id (likewise 'b c', 'e')"
+    assert isinstance(note, WarningText)

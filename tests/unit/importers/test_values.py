@@ -73,11 +73,13 @@ def test_unwritten_samples_need_a_decision(shell, command):
         assert len(read_all("data")["x"]) == count
 
 
-def test_a_sparse_array_with_labels_is_data(shell):
+@pytest.mark.parametrize("fill", [None, 1])
+def test_a_sparse_array_with_labels_is_data_if_it_has_a_fill_value(shell, fill):
     with h5py.File("a.h5", "w") as file:
-        file.create_dataset("x", (30, 4), "f4", chunks=(10, 4))[:20] = draw(20, 4)
+        file.create_dataset("x", (30, 4), "f4", chunks=(10, 4), fillvalue=fill)[:20] = draw(20, 4)
         file["y"] = draw(30)
-    shell("shard a.h5 --out data")
+    assert "20:30" in shell("shard a.h5 --out data", fails=fill is None)
+    shell("shard a.h5 --read x=number --overwrite --out data")
     assert len(read_all("data")["x"]) == 30
 
 
@@ -96,9 +98,10 @@ def test_a_sentinel_in_an_array_needs_a_decision(shell, command, mark):
 
 
 @pytest.mark.parametrize(
-    ("cells", "fails"), [([3.5, 17.2, 999.9], True), ([0, 350, 999], True), ([1, 5, 99], False)]
+    ("cells", "fails"),
+    [([3.5, 17.2, 999.9], True), ([0, 350, 999], True), ([1, 5, 99], True), ([1, 45, 99], False)],
 )
-def test_a_high_sentinel_is_an_error_except_among_codes(shell, cells, fails):
+def test_a_high_sentinel_is_an_error_if_it_is_far_away(shell, cells, fails):
     pd.DataFrame({"x": cells * 4, "y": draw(12)}).to_csv("a.csv", index=False)
     assert "--missing-value" in shell("shard a.csv --out data", fails=fails)
 

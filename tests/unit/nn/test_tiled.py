@@ -5,7 +5,7 @@ import pytest
 
 import mpidl
 from mpidl.errors import ConfigError
-from mpidl.nn import Conv2D, Model, ReLU
+from mpidl.nn import Conv2D, ConvTranspose2D, MaxPool2D, Model, ReLU
 from mpidl.nn.layers.tiled import Tiled
 from tests.support.raising import raises
 
@@ -23,6 +23,24 @@ def test_the_margin_covers_the_receptive_field(depth):
     x = np.random.default_rng(0).normal(size=(2, *space, 1)).astype(np.float32)
     tiled = Tiled(build(depth, size), space, size, None)
     np.testing.assert_allclose(tiled.forward(x)[0], build(depth, space).forward(x)[0], atol=1e-5)
+
+
+@pytest.mark.parametrize("size", [16, 20, 24, 40])
+def test_tiles_begin_at_multiples_of_the_pooling_factor(size):
+    def pooled(length):
+        layers = [
+            Conv2D(4, 3, pad=1),
+            MaxPool2D(4),
+            ConvTranspose2D(4, 4, stride=4),
+            Conv2D(1, 3, pad=1),
+        ]
+        model = Model(layers, (length, 8, 1), mpidl.create_ops("numpy"))
+        model.parameters.initialize(0)
+        return model
+
+    x = np.random.default_rng(0).normal(size=(2, 100, 8, 1)).astype(np.float32)
+    tiled = Tiled(pooled(size), (100, 8), (size, 8), None)
+    np.testing.assert_allclose(tiled.forward(x)[0], pooled(100).forward(x)[0], atol=1e-5)
 
 
 def test_a_tile_that_is_too_small():

@@ -22,11 +22,11 @@ from mpidl.errors import DataError
 MAX_LISTED = 3
 PROBED_ROWS = 16  # of a range without chunks
 GUESSED = " (judged by their values)"
-LOST = " (empty in all arrays)"
+LOST = " (empty)"
 
 
 class LostSamples(str):
-    """A note that some samples lack their chunks, and have no value in any array."""
+    """A note that some samples lack their chunks; see `UnwrittenRows.lost`."""
 
 
 class LostRows(LostSamples):
@@ -41,12 +41,15 @@ class UnwrittenRows:
         where: The HDF5 dataset and its file, for messages.
         ranges: Ascending (start, stop) rows; None if the HDF5 dataset is one sample, or if its
             chunks cannot be located.
-        lost: The ranges without chunks in which all arrays of the samples have only fill values.
+        lost: The ranges without chunks that have only fill values. If `is_masked`, all other
+            arrays of these samples have only fill values too.
+        is_masked: Whether the dataset declares a fill value, with which it may omit samples.
     """
 
     where: str
     ranges: list[tuple[int, int]] | None = None
     lost: Sequence[tuple[int, int]] = ()
+    is_masked: bool = False
 
     def describe(self, low: int = 0, high: int = 1 << 62) -> str:
         """Name the affected rows among [low, high); return "" if there are none."""
@@ -79,6 +82,8 @@ def find_unwritten(
     rows = _find_rows(dataset, path, axis)
     if rows.where.endswith(GUESSED):
         return rows
+    is_masked = has_declared_fill(dataset)
+    others = others if is_masked else ()
     # An array without a sample axis, such as a map of the terrain, does not make a sample.
     arrays = [(dataset, axis), *(pair for pair in others if (pair[1] is None) == (axis is None))]
     lost = []
@@ -86,7 +91,7 @@ def find_unwritten(
         probed = np.unique(np.linspace(start, stop - 1, PROBED_ROWS).astype(int)).tolist()
         if all(are_blank(array, path, along, probed) for array, along in arrays):
             lost.append((start, stop))
-    return replace(rows, lost=lost)
+    return replace(rows, lost=lost, is_masked=is_masked)
 
 
 def _find_rows(dataset: Any, path: Path | str, axis: int | None) -> UnwrittenRows:

@@ -472,9 +472,11 @@ def _with_past(source: Source, labels: Sequence[str]) -> Source:
         )
         return replace(source, notes=(*source.notes, note))
 
+    dtype = np.float64 if (source.plan or OPEN).has_double(labels) else np.float32
+
     def read(start: int, stop: int) -> Arrays:
         arrays = source.read(start, stop)
-        past = arrays["label"].reshape(-1, len(labels)).astype(np.float32)
+        past = arrays["label"].reshape(-1, len(labels)).astype(dtype)
         features = [arrays["features"], past] if "features" in arrays else [past]
         return {**arrays, "features": np.concatenate(features, axis=1)}
 

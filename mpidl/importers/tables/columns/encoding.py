@@ -63,8 +63,10 @@ class Encoder(NamedTuple):
         if self.plan.kind in ("class", "id"):
             return self._whole(column, place)
         numbers = self._real(column, place)
+        if self.is_label or self.plan.double:
+            return numbers
         with np.errstate(over="ignore"):  # the writer rejects infinities
-            return numbers if self.is_label else numbers.astype(np.float32, copy=False)
+            return numbers.astype(np.float32, copy=False)
 
     def exact(self, column: Any, place: Place, *, is_key: bool) -> NDArray[Any]:
         """Encode a whole column as int64 or float64, such that different keys stay different.
@@ -201,6 +203,7 @@ class Fields(NamedTuple):
         number: An integer id column, which becomes the field "id".
         kept: The dtype of each numeric column that is a field, but no input.
         is_binary: Whether the labels are classes 0 and 1, with NaN in place of `GAP`.
+        dtype: Dtype of the vector "features".
     """
 
     slots: tuple[FeatureColumn, ...]
@@ -210,6 +213,7 @@ class Fields(NamedTuple):
     number: str | None = None
     kept: Mapping[str, str] = {}
     is_binary: bool = False
+    dtype: str = "float32"
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -233,6 +237,7 @@ class Fields(NamedTuple):
             self.number if name == "id" else None,
             {column: dtype for column, dtype in self.kept.items() if column == name},
             self.is_binary,
+            self.dtype,
         )
 
     def read(self, columns: Mapping[str, NDArray[Any]]) -> Arrays:
@@ -248,7 +253,7 @@ class Fields(NamedTuple):
         return arrays | {name: columns[name].astype(dtype) for name, dtype in self.kept.items()}
 
     @np.errstate(over="ignore")  # the writer rejects infinities
-    def _vectors(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[np.float32]:
+    def _vectors(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
         """Return the feature matrix (n, features), with NaN for missing and unknown values."""
         rows = len(columns[self.slots[0].name])
         names, words, _ = zip(*self.slots, strict=True)
@@ -256,10 +261,10 @@ class Fields(NamedTuple):
         sources = np.repeat(np.arange(len(names)), np.maximum(counts, 1))  # column of each feature
         is_one_hot = counts[sources] > 0
         codes = (np.arange(len(sources)) - np.searchsorted(sources, sources))[is_one_hot, None]
-        vectors = np.empty((rows, len(sources)), np.float32)
+        vectors = np.empty((rows, len(sources)), self.dtype)
         step = max(64, BLOCK // len(sources))
         for low in range(0, rows, step):
-            block = np.array([columns[name][low : low + step] for name in names], np.float32)
+            block = np.array([columns[name][low : low + step] for name in names], self.dtype)
             if len(codes):
                 block = block[sources]
                 cells = block[is_one_hot]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ import numpy as np
 from msgspec import structs
 
 from mpidl.base.log import WarningText
-from mpidl.base.messages import MessageText, Option, Phrase, list_names
+from mpidl.base.messages import MessageText, Option, Phrase
 from mpidl.data.schema.categories import match_spelling
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.plan import ColumnPlan, Role
@@ -222,6 +222,10 @@ class Planner(NamedTuple):
             plan = structs.replace(plan, kind="number", why=why)
         if plan.form == _MONTHS and profile.plain and not specified.kind and series is None:
             plan = structs.replace(plan, kind="number", form=None, why="all cells are numbers")
+        # New data are rounded like the training data, whose plan gives a reason.
+        is_new = not (specified.why or self.choice.learned)
+        if plan.kind == "number" and (specified.double or (is_new and profile.is_narrow)):
+            plan = structs.replace(plan, double=True)
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit) if unit else plan
 
@@ -306,7 +310,9 @@ class Planner(NamedTuple):
         ]
         number = next((name for name in ids[:1] if _has_integer_ids(self.profiles[name])), None)
         real = [name for name in labels if name not in arrays and columns[name].kind == "number"]
-        dtype = np.float64 if all(self.profiles[name].whole for name in real) else np.float32
+        doubles = {name for name, plan in columns.items() if plan.double}
+        is_exact = all(self.profiles[name].whole for name in real) or doubles.intersection(real)
+        dtype = np.float64 if is_exact else np.float32
         binary = bool(self._find_binary_gaps({name: columns[name] for name in labels}))
         if binary:
             real, dtype = list(labels), np.float32
@@ -314,7 +320,7 @@ class Planner(NamedTuple):
         used: dict[str, Role] = dict.fromkeys(features, "feature")
         used |= dict.fromkeys(labels, "label")
         kept = {
-            name: _choose_dtype(profile)
+            name: "float64" if name in doubles else _choose_dtype(profile)
             for name, profile in self.profiles.items()
             if name not in used and self._should_keep(name, columns[name])
             if not self._why_not_kept(name, columns[name])
@@ -322,13 +328,16 @@ class Planner(NamedTuple):
         fields = Fields(
             slots, lists, labels, np.dtype(dtype) if real else None, number, kept, binary
         )
+        if doubles.intersection(features):
+            fields = fields._replace(dtype="float64")
         planned = {
             name: structs.replace(plan, role=used.get(name, "other"), kept=name in kept or None)
             for name, plan in columns.items()
         }
         dates = [name for name in self.profiles if columns[name].kind == "date"]
         dates = [] if self.roles.plan.series is None else dates
-        notes = group_notes((name, self._note(name, planned[name])) for name in self.profiles)
+        texts = {name: self._note(name, planned[name]) for name in self.profiles}
+        notes = tuple(note_column(name, text) for name, text in texts.items() if text)
         return TableLayout(planned, fields, next(iter(ids), None), tuple(dates), arrays, notes)
 
     def _should_keep(self, name: str, plan: ColumnPlan) -> bool:
@@ -454,25 +463,10 @@ def _feature_word(profile: Profile) -> str:
     return "word" if len(profile.strings) <= MAX_ONE_HOT else ""
 
 
-def group_notes(notes: Iterable[tuple[str, str]]) -> tuple[str, ...]:
-    """Return one note for each distinct non-empty text among the pairs (column, text)."""
-    names_by_note: dict[str, list[str]] = {}
-    for name, text in notes:
-        names_by_note.setdefault(text, []).append(name)
-    grouped = []
-    for text, names in names_by_note.items():
-        if text:
-            note = _format_note(names, text)
-            grouped.append(WarningText(note) if isinstance(text, WarningText) else note)
-    return tuple(grouped)
-
-
-def _format_note(names: Sequence[str], text: str) -> str:
-    """Prefix a note with its column names. For one column, also replace the placeholder NAME."""
-    if len(names) == 1:
-        text = _OPTION.sub(lambda match: write_option(match[1], names[0], match[2]), text)
-        return f"column {names[0]!r}: {text}"
-    return f"columns {list_names(map(repr, names), 10)}: {text}"
+def note_column(name: str, text: str) -> str:
+    """Prefix a note with its column's name, which also replaces the placeholder NAME."""
+    note = f"column {name!r}: " + _OPTION.sub(lambda m: write_option(m[1], name, m[2]), text)
+    return WarningText(note) if isinstance(text, WarningText) else note
 
 
 def _choose_dtype(profile: Profile) -> str:

@@ -116,6 +116,7 @@ def _units(parts: Any) -> Any:
 
 PLAIN = r"^[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?$|^[+-]?(?i:inf|infinity)$"
 GROUPED = r"^[+-]?[1-9]\d{0,2}\.\d{3}$"
+MIN_LEVELS = 2000
 COUNTED = 10_000  # distinct integers of a label up to which the rows of each are counted
 Place = Callable[[int], str]
 _GAP, _PLAIN, _DATE, _WRITTEN, _WORD = range(5)
@@ -182,6 +183,11 @@ def describe_cells(columns: Sequence[Any], profiles: Sequence[Profile]) -> Itera
     arrays: Any = (strings, counts, lengths, types, numbers, points, marks, units, totals)
     for low, high in pairwise(accumulate(map(len, distinct), initial=0)):
         yield DistinctCells(*(array[low:high] for array in arrays))
+
+
+def needs_float64(low: float, high: float) -> bool:
+    """Return whether float32 has fewer than `MIN_LEVELS` values in a range, such as 1e7 ± 3."""
+    return high - low < MIN_LEVELS * 2.0**-24 * max(-low, high)
 
 
 class Profile(msgspec.Struct):
@@ -261,7 +267,14 @@ class Profile(msgspec.Struct):
     def sentinel(self) -> tuple[float, bool] | None:
         """Return the result of `find_mark` for all numbers of the column."""
         low, high = min(self.low, self.bounds[0]), max(self.high, self.bounds[1])
-        return find_mark(self.marks, low, high, whole=self.whole and not self.written)
+        return find_mark(self.marks, low, high)
+
+    @property
+    def is_narrow(self) -> bool:
+        """Return whether rounding to float32 would blur the differences between the numbers."""
+        low, high = min(self.low, self.bounds[0]), max(self.high, self.bounds[1])
+        is_exact = self.whole and not self.written and max(-low, high) <= 2**24
+        return low < high and not is_exact and needs_float64(low, high)
 
     @property
     def unique(self) -> bool:

@@ -86,7 +86,6 @@ class TextRows:
         lines: Number of lines before the first row.
         stop: Byte offset of the end of the last row.
         size: `TextBytes.size` when the file was opened.
-        last_line: The offset and text of the last nonempty line, which may be in the footer.
         keeps_empty: Whether a row of empty cells is a row of missing values. A blank line never is.
     """
 
@@ -97,7 +96,6 @@ class TextRows:
     lines: int = 0
     stop: int = 0
     size: int | None = None
-    last_line: tuple[int, str] = (0, "")
     keeps_empty: bool = False
 
     @property

@@ -71,14 +71,16 @@ def count_remarks(tail: Tail, dialect: Dialect) -> int:
     return count
 
 
-def count_summaries(rows: TextRows, tail: Tail, *, has_text: bool = False) -> int:
+def count_summaries(rows: TextRows, tail: Tail, *, has_text: bool, asks: bool) -> int:
     """Return the number of last lines that hold summary rows, such as "Total".
 
     A summary row is recognized by its label, but only if it cannot be data: the label is in a
     numeric column, or the row's numbers are the sums or means of the rows above it.
 
     Args:
-        has_text: Whether such a label is a valid text, so that an unconfirmed row is a sample.
+        has_text: Whether such a label is a valid text, so that an unconfirmed row is a sample if it
+            has further text, or values like those above.
+        asks: If false, every unconfirmed row is a sample.
 
     Raises:
         DataError: A row has the label of a summary, but its numbers do not confirm that.
@@ -106,7 +108,8 @@ def count_summaries(rows: TextRows, tail: Tail, *, has_text: bool = False) -> in
     if statistics is None or len(set(labels)) < len(labels):
         return 0
     # The review "Average" with 3 stars is near the mean by chance.
-    must_be_exact = has_text and count == 1 and _has_usual_values(last, column, tail, dialect)
+    is_usual = has_text and _has_usual_values(last, column, tail, dialect)
+    must_be_exact = is_usual and count == 1
     for cells in summaries.values():
         for form, (sums, counts) in zip((POINT, COMMA), statistics, strict=True):
             numbers = to_numpy(to_numbers(to_texts(cells), form))
@@ -115,7 +118,8 @@ def count_summaries(rows: TextRows, tail: Tail, *, has_text: bool = False) -> in
                 fits &= (np.isclose(numbers * counts, sums) | np.isclose(numbers, sums)).any()
             if fits and summarized(cells[column], numbers, sums, counts).any():
                 return count
-    if has_text or not is_plain:
+    has_words = any(cell and not dialect.is_number(cell) for cell in last[column + 1 :])
+    if is_usual or (has_text and has_words) or not (is_plain and asks):
         return 0
     pieces = rows.read(rows.start, min(summaries))
     line = rows.lines + sum(count_lines(piece.data) for piece in pieces)

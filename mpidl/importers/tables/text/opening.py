@@ -35,6 +35,7 @@ class TextHints(msgspec.Struct, frozen=True):
         inherited: The attributes of `lines` that come from a trained model, not from the user.
         quoted: See `Dialect`.
         has_text: Whether cells may hold free text, so that their content alone skips no row.
+        is_corpus: Whether all rows become one text, to which a doubtful row does no harm.
         same_units: The values of --same-unit.
     """
 
@@ -48,6 +49,7 @@ class TextHints(msgspec.Struct, frozen=True):
     has_text: bool = False
     keeps_empty: bool = False
     same_units: dict[str, str] = {}
+    is_corpus: bool = False
 
 
 OPEN = TextHints()
@@ -117,7 +119,8 @@ def detect_rows(
         footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
     rows = TextRows(text, dialect, header, offsets[lines], lines, end, size)
     if plan.skip_footer is None:
-        footer += count_summaries(rows, tail[: len(tail) - footer], has_text=specified.has_text)
+        rest, asks = tail[: len(tail) - footer], not specified.is_corpus
+        footer += count_summaries(rows, rest, has_text=specified.has_text, asks=asks)
     upper = [line.decode(errors="replace") for line in raw[bool(told) : above]]
     lower = [line for _, line in tail[len(tail) - footer :]]
     _check_inherited(
@@ -128,10 +131,7 @@ def detect_rows(
     notes = (*text.notes, *note_skipped(upper, "at the top"), *header.notes)
     header = replace(header, notes=(*notes, *note_skipped(lower, "below the table")))
     stop = max(rows.start, tail[-footer][0] if footer else end)
-    last_line = tail[-1] if tail else (end, "")
-    return replace(
-        rows, header=header, stop=stop, last_line=last_line, keeps_empty=specified.keeps_empty
-    )
+    return replace(rows, header=header, stop=stop, keeps_empty=specified.keeps_empty)
 
 
 def _count_grace_lines(raw: Sequence[bytes], plan: LinePlan) -> int:

@@ -134,13 +134,19 @@ def test_lagging_labels_need_confirmation(capfd):
     np.testing.assert_array_equal(read("data")["q"], array[1:])
 
 
+def keep_order(line, axis, capfd):
+    """Run a command that stops for the order of an axis, and then follow its remedy."""
+    command(line, 1)
+    assert f"cannot align the order of {axis}" in capfd.readouterr().err
+    command(f"{line} --by-position")
+
+
 def test_a_label_without_names_cannot_follow(capfd):
     for name, array in {"a": weather(), "b": flipped(weather(), "lat")}.items():
         save(f"{name}.h5", t=array)
         with h5py.File(f"{name}.h5", "r+") as file:
             file["q"] = array.values
-    command("index a.h5 b.h5 --feature t --label q --out data")
-    assert "only the order of 'lat'" in list_warnings(capfd)[0]
+    keep_order("index a.h5 b.h5 --feature t --label q --out data", "'lat'", capfd)
     command("index a.h5 --feature t --label q --out first")
     command("index b.h5 --like first --out second", 1)
     assert "cannot align the order of 'lat'" in capfd.readouterr().err
@@ -324,8 +330,8 @@ def test_a_label_without_coordinates_cannot_follow(kind, capfd):
             save(f"y{number}.h5", q=array.drop_vars(array.coords))
         else:
             write_plain(f"y{number}.h5", "q", array[:, 0, :, 0], len(array))
-    command("index x0.h5 x1.h5 --label-files 'y?.h5' --feature t --label q --out data")
-    assert "only the order of 'lat'" in list_warnings(capfd)[0]
+    line = "index x0.h5 x1.h5 --label-files 'y?.h5' --feature t --label q --out data"
+    keep_order(line, "'lat'", capfd)
     t, q = (read("data")[name] for name in "tq")
     np.testing.assert_array_equal(q, t if kind == "named" else t[:, 0, :, 0])
 
@@ -334,16 +340,16 @@ def test_swapped_axes_of_a_label_are_reported(capfd):
     array = xarray.DataArray(np.ones((3, 6, 6)), dims=["time", "r", "theta"])
     save("x.nc", x=array)
     save("y.nc", y=array.transpose("time", "theta", "r"))
-    command("index x.nc --label-files y.nc --feature x --label y --out data")
-    assert "theta, r" in list_warnings(capfd)[0]
+    line = "index x.nc --label-files y.nc --feature x --label y --out data"
+    keep_order(line, "the dimensions: (theta, r)", capfd)
 
 
 @both
-def test_the_nodes_of_a_sample_keep_their_positions(name):
+def test_the_nodes_of_a_sample_keep_their_positions(name, capfd):
     orders = np.float32([[0, 1, 2], [2, 0, 1]])
     for number, order in enumerate(orders):
         save(f"{number}.h5", u=xarray.DataArray(order, {"place": ("node", order)}, "node"))
-    command(f"{name} 0.h5 1.h5 --sample-per file --feature u --out data")
+    keep_order(f"{name} 0.h5 1.h5 --sample-per file --feature u --out data", "'place'", capfd)
     np.testing.assert_array_equal(read("data")["u"], orders)
 
 
@@ -362,9 +368,8 @@ def test_nodes_that_edges_refer_to_keep_their_positions(name, dtype, capfd):
     for number, order in enumerate(orders):
         u = xarray.DataArray(order[None], {"place": ("node", order)}, ("time", "node"))
         save(f"{number}.h5", u=u, edges=edges)
-    command(f"{name} 0.h5 1.h5 --feature u --feature edges --out data")
+    keep_order(f"{name} 0.h5 1.h5 --feature u --feature edges --out data", "'place'", capfd)
     np.testing.assert_array_equal(read("data")["u"], orders)
-    assert any("'place'" in text and "by position" in text for text in list_warnings(capfd))
     command(f"{name} 0.h5 --feature u --feature edges --out first")
     command(f"{name} 1.h5 --like first --out second", 1)
     command(f"{name} 1.h5 --like first --by-position --out second")
@@ -399,10 +404,9 @@ def test_a_scalar_may_name_a_node(name, option, dtype, capfd):
     for number, order in enumerate(([0, 1, 2], [2, 0, 1])):
         flow = xarray.DataArray(np.eye(3), {"place": ("node", order)}, ("time", "node"))
         save(f"{number}.nc", flow=flow, leak=("time", leaks))
-    command(f"{name} 0.nc 1.nc --feature flow {option} leak --out data")
+    keep_order(f"{name} 0.nc 1.nc --feature flow {option} leak --out data", "'place'", capfd)
     arrays = read("data")
     np.testing.assert_array_equal(arrays["flow"].argmax(axis=1), arrays["leak"].ravel())
-    assert any("only the order of 'place'" in text for text in list_warnings(capfd))
 
 
 def test_windows_within_the_trajectories_of_a_classic_file():

@@ -255,6 +255,20 @@ def test_cubes_meet_their_labels(body):
     )
 
 
+@pytest.mark.core
+def test_cubes_of_a_fixed_size_may_be_transposed(capfd):
+    with h5py.File("a.h5", "w") as file:
+        file["u"] = file["v"] = np.random.default_rng(0).normal(size=(4, 4, 4, 4)).astype("f4")
+    source = Path("net.py").read_text()
+    Path("net.py").write_text(source.replace("return x + 0", "return x.view(-1, 1, 4, 4, 4) + 0"))
+    command("index a.h5 --feature u --label v --axes sample,level,y,x --out data")
+    train(status=1)
+    assert "data.named_axes = false" in capfd.readouterr().err
+    train(options="--set data.named_axes=false")
+    command("index a.h5 --feature u --label v --axes sample,z,y,x --overwrite --out data")
+    assert train()["r2"] > 0.95
+
+
 @pytest.mark.slow
 def test_a_run_with_transposed_cubes_resumes_with_a_warning(monkeypatch, capfd):
     with h5py.File("a.h5", "w") as file:

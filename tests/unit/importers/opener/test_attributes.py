@@ -46,8 +46,7 @@ def shard(shell, encoding, attributes, decodes, line, remedy="", fails=False):
 )
 def test_a_doubtful_attribute_is_named(shell, encoding, attributes, decodes, line, shift, key):
     case = shell, encoding, attributes, decodes, line
-    is_applied_to_computed = "+=" not in line and shift != 1
-    message = shard(*case, fails=is_applied_to_computed)
+    message = shard(*case, fails=shift != 1)  # a range in packed units is ignored
     assert f"the attribute {key} of 'x'" in message
     remedy = "; ".join(re.findall(r"del \S+\]", message))
     assert "warning" not in shard(*case, remedy)

@@ -3,7 +3,6 @@
 import numpy as np
 import pytest
 
-from mpidl.base.log import WarningText
 from mpidl.errors import DataError
 from mpidl.importers.records import index, reader
 from mpidl.importers.records.files import RecordFiles
@@ -196,16 +195,18 @@ def test_no_text_is_dropped_for_its_content(tmp_path, seed):
         ("0\ngood\nbad\n", 2, ""),
         ("0,1\n1,0\n3,4\n", 3, "--header"),
         ("400,410\n0.5,0.2\n0.3,0.4\n", 3, "--header"),
-        ("text,n\na,1\nb,2\nTotal,3\n", 2, "--skip-footer 0"),
-        ("text,n\na,4\n" + "b,3\n" * 40 + "Average,3\n", 42, "--skip-footer 1"),
+        ("text,n\na,1\nb,2\nTotal,3\n", 2, ""),
+        ("text,n\na,4\n" + "b,3\n" * 40 + "Average,3\n", 42, ""),
         ("text\na\n\ufefftext\nb\n", 2, ""),
     ],
 )
-def test_doubtful_rows_get_a_warning(tmp_path, content, count, option):
+def test_the_first_and_the_last_row(tmp_path, content, count, option):
     (path := tmp_path / "a.csv").write_text(content)
-    with RecordFiles([path]).scan() as files:
-        warnings = "".join(note for note in files.notes() if isinstance(note, WarningText))
-        assert len(files) == count and option in warnings and bool(option) == bool(warnings)
+    if option:
+        with raises(DataError, option=option):
+            RecordFiles([path])
+    with RecordFiles([path], None, {"header": False} if option else {}).scan() as files:
+        assert len(files) == count
 
 
 @pytest.mark.parametrize("before", [0, 300])

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from mpidl.errors import CheckpointError, ConfigError, DataError, SecurityError
-from mpidl.models.pretrained.processor import Processor, ProcessorSettings
+from mpidl.models.pretrained.processor import Processor, ProcessorSettings, open_tokenizer
 from tests.support.inference.pretrained import opened, predict
 from tests.support.raising import raises
 from tests.support.tiny_models import LENGTH, TEMPLATE, draw_texts, make_tokenizer, save_tiny
@@ -252,3 +252,15 @@ def test_models_that_cannot_be_used(tmp_path, context):
             opened(tmp_path, context)
     with raises(ConfigError, option="--weights"):
         opened(tmp_path, context, weights="other.safetensors")
+
+
+@pytest.mark.ci
+def test_a_remote_tokenizer_is_replaced_only_for_a_trained_run(tmp_path, context):
+    save_tiny(tmp_path, "BertModel")
+    file = tmp_path / "tokenizer_config.json"
+    edit(file, auto_map={"AutoTokenizer": ["remote.Own", None]})
+    expected = open_tokenizer(tmp_path)(TEXTS[0])  # the class that it names is built in
+    edit(file, tokenizer_class="Own")
+    with raises(ConfigError, option="--trust-remote-code"):
+        opened(tmp_path, context)
+    assert open_tokenizer(tmp_path, is_trained=True)(TEXTS[0]).input_ids == expected.input_ids

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import tritonclient.grpc.aio as triton
 
+import mpidl
 from mpidl.cli.main import main
 from mpidl.serving.endpoints.grpc import Service, make_server
 from mpidl.serving.models.table import TableInput, open_table_input
@@ -113,6 +114,22 @@ def test_rest_equals_predict(folder: Path, context: Any, expected: np.ndarray) -
         np.testing.assert_allclose(probabilities(response), expected, atol=1e-6)
 
     serve(folder / "models.toml", context, test)
+
+
+def test_a_narrow_column_is_not_rounded(tmp_path: Path, context: Any) -> None:
+    times = np.random.default_rng(0).normal(1e7, 0.1, 60).tolist()
+    train(tmp_path, "narrow", {"t": times})
+    expected = mpidl.load(tmp_path / "narrow").predict_proba(tmp_path / "narrow.csv")
+    (tmp_path / "models.toml").write_text('models.narrow.path = "narrow"\n')
+
+    async def test(served: Served) -> None:
+        _, response = await served.call(
+            "narrow/infer", {"inputs": [tensor("t", times[:6], "FP64")]}
+        )
+        np.testing.assert_allclose(probabilities(response), expected[:6], atol=1e-6)
+        assert (await served.call("narrow"))[1]["columns"][0]["datatype"] == "FP64"
+
+    serve(tmp_path / "models.toml", context, test)
 
 
 @pytest.mark.slow
