@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
@@ -15,6 +16,7 @@ from mpidl.api.inputs.storing import SampleStorage
 from mpidl.api.inputs.tuning import TuningReader
 from mpidl.api.saved import look_at
 from mpidl.api.settings import Tree, drop_checksums, merge_settings
+from mpidl.assembly.history.splits import find_seen
 from mpidl.base.files.decoding import decode_tree
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.settings import reject_hand_built
@@ -37,6 +39,7 @@ class Earlier:
             reject_hand_built(meta, self._file)
             self.spec = decode_tree(meta.inputs, InputSpec)
             self._settings = look_at(self._file).settings
+            self._find_seen = partial(find_seen, meta, self._file)
 
     def adapt(
         self,
@@ -64,7 +67,8 @@ class Earlier:
         )
         kept = [(f.name, f.mean, f.std) for f in (*spec.features, *spec.target.fields)]
         purpose = f"{kept!r} with its plan"  # must not change: it names folders
-        return wish, replace(storage, amend=reader.amend, purpose=purpose)
+        storage = replace(storage, amend=reader.amend, purpose=purpose, find_seen=self._find_seen)
+        return wish, storage
 
     def settings(self, given: Tree, fields: Container[str]) -> Tree:
         """Return the settings of the earlier run, overridden by `given`.

@@ -50,6 +50,8 @@ class EvaluateCommand(Command, frozen=True):
         label_files: Take the labels from these files, as for `mpidl shard`.
         skip_unmatched: With --label-files: skip the inputs and the labels that have no partner,
             instead of rejecting them.
+        trust_held_out: Score a validation or test set although the model was trained on some of
+            its samples.
         out: Also write the metrics to this .json file, which makes the job resumable.
     """
 
@@ -73,6 +75,7 @@ class EvaluateCommand(Command, frozen=True):
     opener: OpenFunction = ""
     label_files: Annotated[tuple[Path, ...], Flag(metavar="PATTERN")] = ()
     skip_unmatched: bool = False
+    trust_held_out: bool = False
 
     def run(self) -> JsonObject:
         """Evaluate the model. Collective."""
@@ -85,7 +88,7 @@ class EvaluateCommand(Command, frozen=True):
 
 
 def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> dict[str, Any]:
-    from mpidl.assembly.history.splits import warn_of_new_split
+    from mpidl.assembly.history.splits import check_scored_data
     from mpidl.inference.inputs.datasets import DataChoice
     from mpidl.inference.jobs.assessment import Assessment
     from mpidl.inference.jobs.choice import PredictionSettings
@@ -116,15 +119,15 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
         opener=choose_opener(args.opener, args.arguments),
     )
     job, name = PredictionJob(predictor, settings, context), choice.name
+    if predictor.has_run:
+        check = partial(check_scored_data, predictor.meta, predictor.path, name)
+        context.on_root(partial(check, is_trusted=args.trust_held_out), "comparing the splits")
     assessment = Assessment(predictor, context, name, draws=args.plot is not None)
     job.on_open = assessment.follow
     outcome, summary = run_job(args, job, [Path(name)], "evaluating")
     if (result := outcome.evaluation) is None:
         return summary
     args.audit.add("evaluate.result", **result.record())
-    if predictor.has_run:
-        check = partial(warn_of_new_split, predictor.meta, predictor.path, [name])
-        context.on_root(check, "comparing the splits")
     beyond = result.details.get(BEYOND_LIMITS, {})
     with context.fail_together("checking the labels"):
         refuse_many_beyond(beyond, f"the labels of {name}")

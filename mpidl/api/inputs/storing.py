@@ -11,11 +11,13 @@ import os
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Literal
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mpidl.api.inputs.labels import LABEL, Coding
 from mpidl.api.inputs.samples import Known, Pair, SampleOptions, read_samples
@@ -178,11 +180,13 @@ class SampleStorage:
         folder: Parent folder of the datasets.
         amend: Function that modifies each manifest before it is written.
         purpose: Extra text in the folder's hash, to distinguish variants of the same samples.
+        find_seen: Function that marks the samples of a dataset on which the model was trained.
     """
 
     folder: Path
     amend: Callable[[Manifest], Manifest] = lambda manifest: manifest
     purpose: str = ""
+    find_seen: Callable[[Path], NDArray[np.bool_]] | None = None
 
 
 @dataclass(frozen=True)
@@ -244,7 +248,8 @@ def store_samples(
     held_out = {VALIDATION: given.validation, TEST: given.test}
     shares = {split: share for split, share in held_out.items() if isinstance(share, float | int)}
     shares = {split: share for split, share in shares.items() if share}
-    parts, rows = _hold_out(source, coding, shares, context, apart=apart)
+    local, rows = _hold_out(source, coding, shares, context, apart=apart)
+    parts = {split: join_parts(part, context) if apart else part for split, part in local.items()}
     for split in shares:
         if split not in parts:
             notes.append(f"too few samples for a {split} part: all are trained on")
@@ -266,9 +271,40 @@ def store_samples(
     about = digest, test, wish.missing, storage.purpose, *([validation] if given.validation else [])
     name = hashlib.sha256(repr(about).encode()).hexdigest()[:12]
     folder = _write(parts, name, storage, context, notes)
-    folders = {split: folder / split for split in parts}
+    folders: dict[str, Path | None] = {split: folder / split for split in parts}
+    for split in filter(local.__contains__, shares):
+        folders[split] = _drop_seen(folder / split, local[split], storage, context, notes, apart)
     described = tuple(notes), coding.task, folders.get(VALIDATION), rows, coding
-    return SampleFolders(folders[TRAIN], folders.get(TEST), *described)
+    return SampleFolders(folder / TRAIN, folders.get(TEST), *described)
+
+
+def _drop_seen(
+    stored: Path,
+    local: Source,
+    storage: SampleStorage,
+    context: Context,
+    notes: list[str],
+    apart: bool,
+) -> Path | None:
+    """Return a held-out dataset without the samples that the model has seen. Collective."""
+    if storage.find_seen is None:
+        return stored
+    seen = context.on_root(partial(storage.find_seen, stored), "comparing the splits", np.ndarray)
+    if not seen.any():
+        return stored
+    notes.append(
+        f"{seen.sum():,} of {len(seen):,} held-out samples are not scored, since the model was "
+        "trained on them"
+    )
+    if seen.all():
+        return None
+    start = sum(context.allgather_object(local.samples, int)[: context.rank]) if apart else 0
+    unseen = subset(local, np.flatnonzero(~seen[start : start + local.samples]))
+    parts = {stored.name: join_parts(unseen, context) if apart else unseen}
+    name = (
+        f"{stored.parent.name}-{hashlib.sha256(stored.name.encode() + seen.data).hexdigest()[:6]}"
+    )
+    return _write(parts, name, storage, context, []) / stored.name
 
 
 def _check_width(train: Source, held_out: Source, split: str) -> None:
@@ -315,11 +351,11 @@ def _hold_out(
     If the ranks have different samples (`apart`), each rank splits its local samples.
 
     Returns:
-        The splits, and `SampleFolders.rows`.
+        This rank's samples of each split, and `SampleFolders.rows`.
     """
     if not shares:
         rows = None if apart else np.arange(source.samples)
-        return {TRAIN: join_parts(source, context) if apart else source}, rows
+        return {TRAIN: source}, rows
     with context.fail_together("dividing the samples"):
         # Ignore the run's seed, so that runs are comparable and share the stored samples.
         numbers = _divide(source, coding, shares, seed=context.rank if apart else 0)
@@ -327,11 +363,7 @@ def _hold_out(
     if not apart:
         return {name: part for name, part in parts.items() if part.samples}, numbers[TRAIN]
     sizes = {name: sum(context.allgather_object(parts[name].samples, int)) for name in parts}
-    return {
-        name: join_parts(part, context)
-        for name, part in parts.items()
-        if name == TRAIN or sizes[name]
-    }, None
+    return {name: part for name, part in parts.items() if name == TRAIN or sizes[name]}, None
 
 
 def _divide(

@@ -1,17 +1,18 @@
-"""Estimates how many held-out samples are copies of training samples."""
+"""Finds held-out samples that are copies of training samples."""
 
 from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mpidl.base.log import logger
 from mpidl.data.schema.field import Arrays, Field
-from mpidl.data.schema.ranges import spread_ranges
+from mpidl.data.schema.ranges import split_ranges, spread_ranges
 from mpidl.data.storage.reader import Reader, SurveyReader
 from mpidl.errors import MpidlError
 
@@ -64,6 +65,23 @@ def estimate_copies(training: Path, held_out: Path) -> float:
                 f"the search for copies of training samples ignores the large label {name!r}"
             )
     return whole
+
+
+def find_copies(training: Path, held_out: Path) -> NDArray[np.bool_]:
+    """Return for each held-out sample whether a training sample has its features.
+
+    Unlike `estimate_copies`, this reads all of both datasets.
+    """
+    digests = list(_hash_features(held_out))
+    copies = set(digests).intersection(_hash_features(training))
+    return np.array([digest in copies for digest in digests], bool)
+
+
+def _hash_features(folder: Path) -> Iterator[bytes]:
+    with SurveyReader(folder, verify=False) as reader:
+        reader.select([name for name, field in reader.fields.items() if field.role == "feature"])
+        for piece in split_ranges([(0, len(reader))], max(1, _count_affordable(reader.fields))):
+            yield from _hash_samples(reader.read([piece]))
 
 
 def is_too_large_to_compare(fields: Mapping[str, Field]) -> bool:

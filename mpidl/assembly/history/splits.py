@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpidl.assembly.history.copies import estimate_copies
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.assembly.history.copies import estimate_copies, find_copies
 from mpidl.base.log import logger
-from mpidl.checkpoint import Meta, read_input_spec
+from mpidl.checkpoint import SUFFIX, Meta, read_input_spec
+from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.config import DataConfig
+from mpidl.config.suggest.collect import SPLIT_FOLDERS
 from mpidl.data.admission import manifest_digest
 from mpidl.data.schema.manifest import NAME, load_manifest
 from mpidl.data.storage.described.origins_file import load_origins
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.storage import is_sealed
+from mpidl.task import InputSpec
 
 LIKE = "keep the original split, and shard only the new rows: mpidl shard NEW --like TRAINING_SET"
 
@@ -42,6 +48,10 @@ def _list_training(data: Mapping[str, str | list[str]]) -> list[str]:
     return list(places) if isinstance(places, list | tuple) else [str(places)]
 
 
+def _list_held_out(data: Mapping[str, Any]) -> list[Path]:
+    return [Path(str(data[split])).resolve() for split in ("validation", "test") if data.get(split)]
+
+
 class _Leak(NamedTuple):
     """The evidence that a held-out set has samples on which a checkpoint was trained.
 
@@ -59,10 +69,20 @@ class _Leak(NamedTuple):
         logger.warning(f"{self.describe()}\n  what to do: {LIKE}")
 
 
-def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> None:
-    """Warn if a checkpoint may have been trained on samples of these datasets. On one rank."""
-    if leak := _find_leak(meta, checkpoint, held_out):
-        leak.warn()
+def check_scored_data(meta: Meta, checkpoint: Path, name: str, *, is_trusted: bool) -> None:
+    """Raise `ConfigError` if a held-out split has samples that the checkpoint was trained on.
+
+    Any other dataset, such as all rows of a table, claims no independence and gets a warning.
+    """
+    if (leak := _find_leak(meta, checkpoint, [name])) is None:
+        return
+    folder = Path(name).resolve()
+    is_held_out = any(folder.name in names for names in SPLIT_FOLDERS.values())
+    is_held_out |= folder in _list_held_out(stored_settings(meta, checkpoint).get("data", {}))
+    if leak.is_sure and is_held_out and not is_trusted:
+        remedy = f"{LIKE}; or add --trust-held-out to score it anyway"
+        raise ConfigError(leak.describe(), option="--trust-held-out", remedy=remedy)
+    leak.warn()
 
 
 def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
@@ -75,25 +95,61 @@ def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
     leak.warn()
 
 
+def find_seen(meta: Meta, checkpoint: Path, folder: Path) -> NDArray[np.bool_]:
+    """Return for each sample of a dataset whether a checkpoint was trained on it."""
+    seen = np.zeros(load_manifest(folder).samples, bool)
+    for run in _list_ancestry(meta, checkpoint):
+        for training in map(Path, _list_training(run.data)):
+            if not _adds_encryption(training, folder) and estimate_copies(training, folder):
+                seen |= find_copies(training, folder)
+    return seen
+
+
+class _Run(NamedTuple):
+    """A checkpoint, with the section [data] of its settings."""
+
+    meta: Meta
+    checkpoint: Path
+    data: Mapping[str, Any]
+
+    @property
+    def digests(self) -> set[str]:
+        return {digest for origin in self.meta.origins for digest in origin.data.values()}
+
+
+def _list_ancestry(meta: Meta, checkpoint: Path) -> list[_Run]:
+    """Return a checkpoint, and the remaining ones from which it descends by `model.weights`."""
+    runs: list[_Run] = []
+    with suppress(MpidlError, OSError):
+        while checkpoint.resolve() not in (run.checkpoint.resolve() for run in runs):
+            settings = stored_settings(meta, checkpoint)
+            runs.append(_Run(meta, checkpoint, settings.get("data", {})))
+            parent = Path(settings.get("model", {}).get("weights") or "")
+            if parent.suffix != SUFFIX or (is_sealed(parent) and not is_sealed(checkpoint)):
+                break
+            with open_checkpoint(parent) as file:
+                meta, checkpoint = read_meta(file, parent), parent
+    return runs
+
+
 def _find_leak(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> _Leak | None:
-    known = {digest for origin in meta.origins for digest in origin.data.values()}
+    """Return the strongest evidence against any of these datasets."""
+    leaks = []
     for folder in map(Path, held_out):
         with suppress(MpidlError, OSError):
-            if not (known and (folder / NAME).is_file()) or manifest_digest(folder) in known:
+            if not (meta.origins and (folder / NAME).is_file()):
                 continue
-            if leak := _compare_with_training(meta, checkpoint, folder, known):
-                return leak
-    return None
+            digest = manifest_digest(folder)
+            for run in _list_ancestry(meta, checkpoint):
+                if not run.digests or digest in run.digests:
+                    break
+                leaks += _compare_with_training(run, folder)
+    return max(leaks, key=lambda leak: leak.is_sure, default=None)
 
 
-def _compare_with_training(
-    meta: Meta, checkpoint: Path, folder: Path, known: set[str]
-) -> _Leak | None:
-    """Return the evidence that a dataset which the run never had overlaps its training set."""
-    data = stored_settings(meta, checkpoint).get("data", {})
-    former = [
-        Path(str(data[split])).resolve() for split in ("validation", "test") if data.get(split)
-    ]
+def _compare_with_training(run: _Run, folder: Path) -> Iterator[_Leak]:
+    """Yield the evidence that a dataset which the run never had overlaps its training sets."""
+    data, checkpoint = run.data, run.checkpoint
     split_anew = (
         f"{folder} was split anew after {checkpoint} was written, and may hold samples that the "
         "model was trained on"
@@ -101,31 +157,31 @@ def _compare_with_training(
     for training in map(Path, _list_training(data)):
         if _adds_encryption(training, folder):
             continue
-        if manifest_digest(training) not in known:  # the samples of then are gone
-            is_replaced = folder.resolve() in former or _is_split_of(folder, training)
-            if is_replaced and not _has_same_statistics(meta, checkpoint, training):
-                return _Leak(split_anew, _has_changed_samples(meta, checkpoint, data))
+        if manifest_digest(training) not in run.digests:  # the samples of then are gone
+            if folder.resolve() in _list_held_out(data) or _is_split_of(folder, training):
+                spec = read_input_spec(run.meta, str(checkpoint)) if run.meta.inputs else None
+                if not _has_same_statistics(spec, training):
+                    yield _Leak(split_anew, _has_changed_samples(run, spec))
         elif share := estimate_copies(training, folder):
-            return _Leak(
+            yield _Leak(
                 f"{checkpoint} was trained on about {100 * share:.0f} % of the samples of {folder}"
             )
         elif _is_split_of(folder, training) and _has_other_training_part(folder, training):
-            return _Leak(split_anew)
-    return None
+            yield _Leak(split_anew)
 
 
-def _has_changed_samples(meta: Meta, checkpoint: Path, data: Mapping[str, Any]) -> bool:
+def _has_changed_samples(run: _Run, spec: InputSpec | None) -> bool:
     """Return whether other statistics than the checkpoint's prove other training samples.
 
     They do for a table of numbers. The stored means of grids are rearranged, those of one-hot
     columns are 0, and a custom step has none.
     """
-    count = sum(load_manifest(folder).samples for folder in _list_training(data))
-    if (meta.origins[-1].samples or count) != count:
+    count = sum(load_manifest(folder).samples for folder in _list_training(run.data))
+    if (run.meta.origins[-1].samples or count) != count:
         return True
-    features = read_input_spec(meta, str(checkpoint)).features if meta.inputs else ()
+    features = spec.features if spec else ()
     is_table = bool(features) and all(len(f.shape) <= 1 and all(f.mean) for f in features)
-    return is_table and data.get("mean") is None
+    return is_table and run.data.get("mean") is None
 
 
 def _adds_encryption(other: Path, named: Path) -> bool:
@@ -176,11 +232,10 @@ def _list_means(folder: Path) -> set[tuple[float, ...]]:
     return means
 
 
-def _has_same_statistics(meta: Meta, checkpoint: Path, training: Path) -> bool:
+def _has_same_statistics(spec: InputSpec | None, training: Path) -> bool:
     """Return whether the training samples have only been sharded again."""
-    if not meta.inputs:
+    if spec is None:
         return False
-    spec = read_input_spec(meta, str(checkpoint))
     fields = (*spec.features, *spec.target.fields)  # `data.mean` replaces the features' means
     means = _list_means(training) - {(0.0,)}
     return any(_contains(means, field.center or field.without_log().mean) for field in fields)

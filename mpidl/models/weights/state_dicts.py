@@ -25,6 +25,7 @@ COUNTER = "num_batches_tracked"  # of a batch norm; PyTorch accepts old files th
 MODEL_KEYS = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "network")
 MAX_DEPTH = 3  # of a state dict within a checkpoint
 _SCALARS = bool, int, float, str
+_OPTIMIZER_ARGUMENTS = "lr", "learning_rate", "weight_decay"  # they change no output
 _MAGIC = re.compile(rb"PK\x03\x04|\x80[\x02-\x05]")  # a zip archive, or the format before 1.6
 _COMPILED = re.compile(r"(?<![^.])_orig_mod\.")
 _WRAPPER = re.compile(r"(module|model)\.")  # DDP and DataParallel; the custom in Lightning
@@ -88,7 +89,7 @@ def _report_changed_arguments(
     path: Path, changed: list[str], defaults: Collection[str] | None
 ) -> None:
     what = "was saved with other hyperparameters than the module has, so its outputs may differ"
-    if defaults is None:  # training adapts the weights, and usually has another learning rate
+    if defaults is None:  # training adapts the weights
         options = " ".join(f"model.{shlex.quote(argument)}" for argument in changed)
         logger.warning(f"{path} {what}\n  what to do: unless that is intended, set {options}")
     elif unset := [argument for argument in changed if argument.partition("=")[0] in defaults]:
@@ -107,7 +108,9 @@ def _list_changed_arguments(saved: object, module: object) -> list[str]:
         current = dict(hparams)
     changed = []
     for name, value in saved.items():
-        if name not in current or write_value(value) == write_value(current[name]):
+        if name not in current or name in _OPTIMIZER_ARGUMENTS:
+            continue
+        if write_value(value) == write_value(current[name]):
             continue
         if not ({type(value), type(current[name])} <= {*_SCALARS} and value == current[name]):
             is_word = isinstance(value, str) and value.isidentifier()

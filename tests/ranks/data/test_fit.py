@@ -59,3 +59,26 @@ def test_what_is_not_clear_is_refused(context: Any, quick: dict[str, Any]) -> No
         mpidl.fit(X, Y, partitioned=True, **quick)
     with pytest.raises(ConfigError, match="different settings"):
         mpidl.fit(X, Y, seed=rank, **quick)
+
+
+def read_rows(run, split):
+    with mpidl.Reader(run.settings["data"][split]) as reader:
+        name = next(name for name, field in reader.fields.items() if field.role == "feature")
+        return {row.tobytes() for row in reader.read([(0, len(reader))])[name]}
+
+
+@pytest.mark.ranks(1, 3)
+@pytest.mark.parametrize("partitioned", [False, True])
+def test_fine_tuning_scores_only_samples_that_no_run_has_seen(context, quick, partitioned):
+    x = np.random.default_rng(0).normal(size=(400, 4)).astype("f4")
+    local = slice(context.rank, None, context.size) if partitioned else slice(None)
+    run = mpidl.fit(x[:200][local], x[:200, 0][local], partitioned=partitioned, **quick)
+    seen = read_rows(run, "train")
+    for count in (300, 400):
+        samples = x[:count][local], x[:count, 0][local]
+        output = f"{quick['output']}-{count}"
+        run = run.fit(*samples, epochs=1, partitioned=partitioned, output=output, verbose=False)
+        seen |= read_rows(run, "train")
+        scored = read_rows(run, "validation")
+        assert scored == {row.tobytes() for row in x[:count]} - seen
+        assert len(scored) > 10

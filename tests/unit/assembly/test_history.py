@@ -53,15 +53,28 @@ def run(tmp_path, monkeypatch, capsys):
 def test_a_new_split_stops_training(run, file, seed, first, folder, warns):
     write_rows(file, seed, first)
     run(f"shard {file} {SPLIT} --shards 3 --out {folder}")
-    assert ("--like" in run(f"evaluate runs/a {folder}/test")) == warns
+    assert ("--like" in run(f"evaluate runs/a {folder}/test", fails=warns)) == warns
     data = f"--set data.train={folder}/train --set data.validation={folder}/test"
     tune = f"train run.toml {data} --set model.weights=runs/a --set train.output=runs/b"
     assert run(tune, fails=warns).count("--like") == warns
     if warns:
+        assert "too good" in run(f"evaluate runs/a {folder}/test --trust-held-out")
         assert not Path("runs/b/config.json").exists()
         run(f"{tune} --set data.trust_held_out=true")
         assert "--like" in run(f"train run.toml {data} --resume", fails=True)
         assert "validation set" in run("runs")
+
+
+def test_evaluate_follows_the_weights_to_their_run(run):
+    write_rows("new.csv", 1)
+    run(f"shard new.csv {SPLIT} --out later")
+    data = "--set data.train=later/train --set data.validation=later/test"
+    run(f"train run.toml {data} --set model.weights=runs/a --set train.output=runs/b")
+    assert "too good" not in run("evaluate runs/b data/test")
+    run(f"shard a.csv {SPLIT} --seed 3 --out anew")
+    assert "--trust-held-out" in run("evaluate runs/b anew/test", fails=True)
+    run("shard a.csv --like data/train --out whole")
+    assert "too good" in run("evaluate runs/b whole")
 
 
 def test_the_same_split_gets_no_warning_with_a_given_mean(run):

@@ -123,13 +123,6 @@ def test_a_resume_may_find_the_best_checkpoint_of_another_model():
     assert result.steps == 16
 
 
-def test_run_fit_only_warns_of_held_out_samples_that_it_has_seen(capsys):
-    arrays = np.load("all.npz")
-    run = mpidl.fit(arrays["x"], arrays["y"], model="mlp", epochs=1, verbose=False)
-    run.fit(arrays["x"][:9:-1], arrays["y"][:9:-1], epochs=1, verbose=False)
-    assert "too good" in capsys.readouterr().err
-
-
 def test_run_fit_rejects_a_given_test_set_that_it_has_seen():
     x, y = np.load("all.npz").values()
     run = mpidl.fit(x, y, model="mlp", epochs=1, verbose=False)

@@ -108,9 +108,9 @@ def test_a_prefix_is_stripped_only_from_all_names_and_never_merges_two():
 @pytest.mark.core
 @pytest.mark.parametrize("has_hparams", [False, True])
 def test_only_changed_hyperparameters_are_named(has_hparams, capsys):
-    saved = {"rate": 1.0, "act": "gelu", "depth": 3, "name": "a b", "sizes": [1], "unknown": 1}
+    saved = {"rate": 1.0, "act": "gelu", "depth": 3, "name": "a b", "sizes": [1], "x": 1, "lr": 1}
     torch.save({"state_dict": {}, "hyper_parameters": saved}, "a.ckpt")
-    now = {"rate": 1, "act": "relu", "depth": 2, "name": "", "sizes": (1,)}
+    now = {"rate": 1, "act": "relu", "depth": 2, "name": "", "sizes": (1,), "lr": 2}
     module = argparse.Namespace(**{"hparams": now} if has_hparams else now | {"hparams": {}})
     for compared in None, module:
         read_state_dict(Path("a.ckpt"), compared)
