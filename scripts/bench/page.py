@@ -15,8 +15,6 @@ import sys
 from datetime import date
 from pathlib import Path
 
-import mpidl
-
 PAGES = sorted((Path(__file__).parents[2] / "docs" / "evidence").glob("*.md"))
 VECTORS = {"avx512f": "AVX-512", "avx2": "AVX2", "sve": "SVE", "asimd": "NEON"}  # widest first
 PLACE = re.compile(r"(<!-- begin bench (\S+) -->\n).*?(<!-- end bench -->)", re.DOTALL)
@@ -67,14 +65,14 @@ def find_table(name: str, text: str) -> str:
 
 
 def describe_machine() -> str:
-    """Return the processor, its cores and instruction set, mpidl's version and the date."""
+    """Return the processor, its cores and instruction set, and the date."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = [line.partition(": ")[2] for line in lines if line.startswith("model name")]
     cores = len(os.sched_getaffinity(0))
     model = next(iter(models), platform.machine())
     flags = {flag for line in lines for flag in line.split()}
     vectors = next((name for flag, name in VECTORS.items() if flag in flags), platform.machine())
-    return f"{cores} cores of {model} ({vectors}), mpidl {mpidl.__version__}, {date.today()}"
+    return f"{cores} cores of {model} ({vectors}), {date.today()}"
 
 
 if __name__ == "__main__":

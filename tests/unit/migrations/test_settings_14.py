@@ -71,3 +71,9 @@ def test_a_run_file_with_a_removed_setting_is_read(tmp_path):
     path = tmp_path / "run.toml"
     path.write_text('data.train = "data"\ntrain = {inspect_metrics = false, epochs = 3}')
     assert load_config(path).train.epochs == 3
+
+
+def test_a_run_with_logarithmic_targets_keeps_its_metric():
+    inputs = {"features": [FIELD], "transforms": {"log": {"y": [0]}}}
+    tree = {"version": 14, "config": {"data": {"train": "data"}, "train": {}}, "inputs": inputs}
+    assert checkpoint_14.migrate(tree)["inputs"]["transforms"]["pools_linear_targets"] is True
