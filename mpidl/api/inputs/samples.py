@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -41,7 +41,7 @@ from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.schema.categories import ANY_CASE, CASE, EXACT_CASE
 from mpidl.data.schema.field import GIVEN_AS, Arrays, FieldMetadata, Reference
-from mpidl.data.schema.plan import OPEN, ArrayPlan, ColumnPlan, ReadingPlan
+from mpidl.data.schema.plan import OPEN, PRECISION, ArrayPlan, ColumnPlan, ReadingPlan
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import DataError
 from mpidl.importers.formats import open_source
@@ -266,6 +266,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
     if wish.marks_columns:  # a rank may have no samples
         is_column = any(context.allgather_object(is_column, bool))
     coding = wish.coding or agree(seen, wish.task, context, plan.case_rule("y"))
+    features = _with_common_precision(features, context)
     tokens = _count_tokens(features, context) if wish.tokens else 0
     with context.fail_together("reading y"):
         if labeled:
@@ -287,6 +288,16 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         if tokens:
             source = source.with_metadata({name: {"classes": tokens} for name in features.arrays})
         return source, coding
+
+
+def _with_common_precision(features: Features, context: Context) -> Features:
+    """Return the columns of a DataFrame in float64 if those of any rank need it. Collective."""
+    tables = {name: features.arrays[name] for name in features.columns}
+    is_double = any(table.dtype == np.float64 for table in tables.values())
+    if not any(context.allgather_object(is_double, bool)):
+        return features
+    tables = {name: table.astype(np.float64, copy=False) for name, table in tables.items()}
+    return replace(features, arrays=features.arrays | tables)
 
 
 def _find_labeled(pair: Pair, wish: SampleOptions) -> LabeledSamples | None:
@@ -397,7 +408,10 @@ def _source(
         name: {"role": "feature", "columns": features.columns.get(name, ())} for name in arrays
     }
     specified = (wish.reading or {}).get("plan", OPEN).columns
-    if rules := {f"{CASE} of {name}": c.form for name, c in specified.items() if name != "y"}:
+    rules = {f"{CASE} of {name}": c.form for name, c in specified.items() if name != "y"}
+    if any(arrays[name].dtype == np.float64 for name in features.columns):
+        rules[PRECISION] = "float64"
+    if rules:
         known |= {name: {**known[name], "reference": rules} for name in features.columns}
     if LABEL in arrays:
         known[LABEL] = _describe_label(coding)

@@ -26,6 +26,7 @@ from mpidl.comm.context import Context
 from mpidl.data.prepare.writer import WriteOptions, write_parts
 from mpidl.data.schema.field import Arrays, FieldMetadata, to_storable
 from mpidl.data.schema.manifest import NAME, Manifest
+from mpidl.data.schema.plan import PRECISION
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source
@@ -253,8 +254,9 @@ def store_samples(
     for split in shares:
         if split not in parts:
             notes.append(f"too few samples for a {split} part: all are trained on")
-    columns = (f.columns for f in source.fields.values() if f.columns and f.role != "label")
-    known: Known = {name: {} for name in next(columns, ())}
+    tables = [f for f in source.fields.values() if f.columns and f.role != "label"]
+    precision = {PRECISION: "float64"} if tables and tables[0].dtype == "float64" else {}
+    known: Known = {name: precision for f in tables[:1] for name in f.columns}
     uses_axes = bool(source.plan and source.plan.from_xarray)
     label_names = next((label.columns for label in source.labels.values()), ())
     like_training = replace(

@@ -291,6 +291,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         )
 
 
+PRECISION = "precision"  # a key of `Field.reference` for `ColumnPlan.double`, if there is no plan
 _OPEN_COLUMN = ColumnPlan()
 _OPEN_ARRAY = ArrayPlan()
 OPEN = ReadingPlan()  # the empty plan: everything is undecided

@@ -449,7 +449,7 @@ def open_tokenizer(path: Path, *, trust_remote_code: bool = False, is_trained: b
         if not is_trained:
             remedy = (
                 "read its .py files; if you trust them, add --trust-remote-code to predict, or "
-                "load the tokenizer in a module of your own to train. If the built-in class is "
+                "load the tokenizer in a custom module to train. If the built-in class is "
                 f"equivalent, delete auto_map from {TOKENIZER_FILES[0]} in a copy of the folder"
             )
             raise ConfigError(what, file=path, option="--trust-remote-code", remedy=remedy)

@@ -143,3 +143,14 @@ def test_the_remedy_for_an_encrypted_file_names_it_and_an_output():
     Path("a b.npy").write_bytes(MAGIC)
     with raises(DataError, match="mpidl unseal 'a b.npy' --out"):
         refuse_sealed([Path("a b.npy")], "cannot be read")
+
+
+def test_a_frame_is_as_exact_in_predict_as_in_fit(rng):
+    table = pd.DataFrame({"t": rng.normal(1e7, 0.05, 200), "u": np.arange(200) % 2})
+    run = mpidl.fit(table, table.t - 1e7, model="mlp", epochs=1, verbose=False)
+    expected = run.predict(table.to_numpy())
+    assert len(np.unique(expected)) > 100
+    np.testing.assert_allclose(run.predict(table), expected, atol=1e-6)
+    np.testing.assert_allclose(run.predict(table[:1]), expected[:1], atol=1e-6)
+    table.to_csv("a.csv", index=False)
+    np.testing.assert_allclose(run.predict("a.csv"), expected, atol=1e-6)

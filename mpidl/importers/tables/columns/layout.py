@@ -15,7 +15,7 @@ from mpidl.base.log import WarningText
 from mpidl.base.messages import MessageText, Option, Phrase
 from mpidl.data.schema.categories import match_spelling
 from mpidl.data.schema.field import plain_name
-from mpidl.data.schema.plan import ColumnPlan, Role
+from mpidl.data.schema.plan import PRECISION, ColumnPlan, Role
 from mpidl.data.schema.plan_options import SCALED, write_option
 from mpidl.data.sources.questions import IMPUTE, collect_error, combine_errors, suggest_option
 from mpidl.data.sources.source import Roles
@@ -224,7 +224,8 @@ class Planner(NamedTuple):
             plan = structs.replace(plan, kind="number", form=None, why="all cells are numbers")
         # New data are rounded like the training data, whose plan gives a reason.
         is_new = not (specified.why or self.choice.learned)
-        if plan.kind == "number" and (specified.double or (is_new and profile.is_narrow)):
+        is_double = specified.double or PRECISION in self.roles.known.get(name, {})
+        if plan.kind == "number" and (is_double or (is_new and profile.is_narrow)):
             plan = structs.replace(plan, double=True)
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit) if unit else plan

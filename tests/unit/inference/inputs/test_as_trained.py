@@ -141,7 +141,8 @@ def test_python_predicts_files_of_another_grid_size_and_then_arrays(run):
 # --- models without a reading plan; `data` is made as 0.2.0 made it ---
 @pytest.mark.ci
 def test_unplanned_columns_are_numbers_as_written(run):
-    write_table(a=np.where(ROWS == 3, -999, ROWS % 7), day=20240101 + ROWS % 28, y=ROWS % 25)
+    days = 20240101 - ROWS % 5 * 10_000 + ROWS % 28  # a narrow range would need a plan for float64
+    write_table(a=np.where(ROWS == 3, -999, ROWS % 7), day=days, y=ROWS % 25)
     train(run, "a.csv", "--read", "a=number day=number y=class", planned=False)
     assert_read_as_trained(run, "a.csv", "--label", "y")
 
