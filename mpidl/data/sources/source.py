@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import struct
 import tokenize
 import zipfile
@@ -35,7 +34,6 @@ from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces
 from mpidl.data.sources.questions import or_opener, suggest_opener
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.options import Section
-from mpidl.storage import is_sealed
 
 T = TypeVar("T")
 Channels = Literal["first", "last"]
@@ -573,18 +571,6 @@ def source_from_files(
 def is_missing(cell: str) -> bool:
     """Return whether a table cell stands for a missing value, such as "NA" or ""."""
     return cell.strip().lower() in MISSING
-
-
-def refuse_sealed(paths: Iterable[Path], reason: str, option: str = "") -> None:
-    """Raise DataError for the first encrypted file, which cannot be read for this reason."""
-    if sealed := next(filter(is_sealed, paths), None):
-        raise DataError(
-            f"is encrypted, and {reason}",
-            file=sealed,
-            option=option,
-            remedy=f"decrypt it with mpidl unseal {shlex.quote(str(sealed))} --out FOLDER, and "
-            "encrypt the output with --seal-for",
-        )
 
 
 def require_existing(path: Path) -> None:

@@ -23,7 +23,6 @@ from mpidl.data.sources.source import (
     Roles,
     Source,
     name_files,
-    refuse_sealed,
 )
 from mpidl.errors import DataError
 from mpidl.importers.common.aligning import (
@@ -32,6 +31,7 @@ from mpidl.importers.common.aligning import (
     find_moved_fixed_axes,
     report_joined,
 )
+from mpidl.importers.common.encrypted import refuse_sealed
 from mpidl.importers.common.labels import (
     doubtful_words,
     real_labels,

@@ -19,9 +19,10 @@ from mpidl.base.usercode.code import explain
 from mpidl.comm import phases
 from mpidl.comm.context import Context, together
 from mpidl.data.schema.manifest import holds_dataset
-from mpidl.data.sources.source import gather_ranks, refuse_sealed, require_existing
+from mpidl.data.sources.source import gather_ranks, require_existing
 from mpidl.data.storage.stalls import StallReporter
 from mpidl.errors import DataError
+from mpidl.importers.common.encrypted import refuse_sealed
 from mpidl.importers.opener.conversion import (
     convert_array,
     convert_dataset,

@@ -11,8 +11,8 @@ from msgspec import structs
 
 import mpidl
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.sources.source import refuse_sealed
 from mpidl.errors import DataError
+from mpidl.importers.common.encrypted import refuse_sealed
 from mpidl.importers.records.files import RecordFiles
 from mpidl.storage.sealed import MAGIC
 from tests.support.commands import configure
