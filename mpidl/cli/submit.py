@@ -230,12 +230,12 @@ def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
     """Raise the job's error about checkpoints of another run now, before it waits in a queue."""
     from mpidl.cluster.program import words_of
     from mpidl.launch.files.runs import find_earlier_run, require_same_run
-    from mpidl.launch.identity import RunCommand, find_script_code, hash_code
+    from mpidl.launch.identity import RunCommand, find_script_code, hash_code, read_sources
     from mpidl.launch.settings import ScriptLaunch
 
     if args.after or (args.run_dir and Path(args.run_dir).exists()):  # only the job can tell
         return
-    code = hash_code(find_script_code(options.config, is_module=args.module))
+    code = hash_code(read_sources(find_script_code(options.config, is_module=args.module)))
     for task, settings in enumerate(options.sweep or [{}]):
         index = str(task) if options.sweep else "%a"
         launch = ScriptLaunch(

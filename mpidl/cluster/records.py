@@ -157,6 +157,7 @@ def forget(submission: Submission) -> None:
     for path in (script, script.with_suffix(".json"), jobs_file(submission.script)):
         path.unlink(missing_ok=True)
     JobNotes(submission.script).remove("cluster")
+    submission.notes("").remove("code")
 
 
 def load_records() -> Iterator[Submission]:

@@ -47,7 +47,8 @@ from mpidl.config.features import RunFeatures
 from mpidl.config.inputs import EXPANDED
 from mpidl.config.load import build_config, check_inputs, override
 from mpidl.errors import ConfigError, MpidlError, PlatformError
-from mpidl.launch.identity import note_submitted_code
+from mpidl.launch.identity import read_sources
+from mpidl.launch.originals import StoredCode, store_code
 from mpidl.launch.settings import RUNS
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.storage.settings import check_job_lifetime, site_security
@@ -315,6 +316,10 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
         PlatformError: The scheduler rejects a job. If it rejects the first, the record is deleted.
     """
     save_script(plan.submission, plan.text)
+    if plan.code:
+        notes = plan.submission.notes("")
+        notes.create_folder()
+        store_code(notes.path("code"), StoredCode(read_sources(plan.code)))
     numbers: list[str] = []
     before: list[str] = []
     try:
@@ -325,9 +330,6 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
         if not (plan.submission.numbers() or plan.submission.is_unconfirmed):
             forget(plan.submission)
         raise
-    if plan.code:
-        plan.submission.notes("").create_folder()
-        note_submitted_code(plan.submission.notes(""), plan.code)
     return numbers
 
 

@@ -34,6 +34,7 @@ from mpidl.migrations.stamps import add_version, read_versioned
 NAME = ".mpidl-run.json"
 SEVERAL = ".d"  # replaces the suffix, for a folder with the records of several runs
 KEPT = 100  # entries of the checkpoint history
+Sources = dict[str, bytes]  # the content of source files, by path
 _BACKDATED = 2  # seconds, for file systems with coarse times
 _command: RunCommand | None = None  # of this process
 _launch: ScriptLaunch | None = None  # if `mpidl launch` has started this process
@@ -172,19 +173,24 @@ def find_script_code(script: str, *, is_module: bool) -> tuple[str, ...]:
     return tuple(str(p.relative_to(here) if p.is_relative_to(here) else p) for p in paths)
 
 
-def hash_code(code: Sequence[str]) -> dict[str, str]:
-    """Return the checksum of each file that can be read."""
-    checksums = {}
+def read_sources(code: Sequence[str]) -> Sources:
+    """Return the content of each file that can be read."""
+    sources = {}
     for path in code:
         with suppress(OSError):
-            checksums[as_unicode(path)] = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16]
-    return checksums
+            sources[as_unicode(path)] = Path(path).read_bytes()
+    return sources
+
+
+def hash_code(sources: Sources) -> dict[str, str]:
+    """Return the checksum of each file."""
+    return {path: hashlib.sha256(content).hexdigest()[:16] for path, content in sources.items()}
 
 
 def identify_process(
-    words: Sequence[str], code: Sequence[str], launch: ScriptLaunch | None = None
+    words: Sequence[str], code: Sources, launch: ScriptLaunch | None = None
 ) -> RunCommand:
-    """Set and return the command of this process, given the paths of its code."""
+    """Set and return the command of this process."""
     global _command, _launch
     supervisor = JobNotes.of_this_job().prefix
     if launch is not None:
@@ -217,19 +223,6 @@ def is_restart(before: RunCommand, now: RunCommand) -> bool:
     return is_same_job and (later.allocation != earlier.allocation or not later.allocation)
 
 
-def note_submitted_code(notes: JobNotes, code: Sequence[str]) -> None:
-    """Store the checksums of a script's code, for all tasks of the job that is submitted."""
-    notes.write("code", msgspec.json.encode(hash_code(code)).decode())
-
-
-def report_queued_edits(notes: JobNotes, now: RunCommand) -> None:
-    """Warn if the code was edited while its job waited in the queue."""
-    text = JobNotes(notes.prefix.removesuffix(f".{now.task}")).read("code")
-    with suppress(*UNDECODABLE):
-        if edited := _list_edits(decode_json(text or "", dict[str, str]), now.code):
-            logger.warning(f"the job runs code that was edited after its submission: {edited}")
-
-
 def _list_edits(before: dict[str, str], now: dict[str, str]) -> str:
     return ", ".join(path for path in now if before.get(path, now[path]) != now[path])
 
@@ -239,8 +232,8 @@ def _current_command() -> RunCommand:
         return _command
     script = getattr(sys.modules.get("__main__"), "__file__", None)
     if script is None:  # a notebook, whose arguments differ each time
-        return identify_process((), ())
-    return identify_process(sys.argv, find_script_code(script, is_module=False))
+        return identify_process((), {})
+    return identify_process(sys.argv, read_sources(find_script_code(script, is_module=False)))
 
 
 def list_changes(before: RunCommand, now: RunCommand) -> list[str]:

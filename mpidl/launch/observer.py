@@ -122,6 +122,7 @@ class ScriptObserver(phases.LoopListener):
         has_nan_loss: Whether the script has logged a training loss of NaN.
         copies: Compares the weights of the ranks, under `mpidl launch`.
         on_poll: Called by the monitor thread every `POLL` seconds.
+        before_step: Called before each step of a PyTorch optimizer.
         on_exit: Called with the job's ending, before this rank ends the job.
     """
 
@@ -147,6 +148,7 @@ class ScriptObserver(phases.LoopListener):
         self._reached = 0  # the last step of the previous job
         self.on_poll: list[Callable[[], None]] = []
         self.on_exit: Callable[[JobEnding], None] = lambda reason: None
+        self.before_step: Callable[[], None] = lambda: None
         sharedfs.refresh(job)
         self.recorder = Recorder(job, rank, ranks, nodes=nodes, slot=slot, is_guest=True)
         self.checkpoints: CheckpointTracker | None = None
@@ -199,6 +201,7 @@ class ScriptObserver(phases.LoopListener):
         self._over.set()
 
     def _before_call(self, optimizer: Optimizer) -> None:
+        self.before_step()
         if self.copies is not None and self.copies.is_active:
             self.copies.before_step(optimizer)
 

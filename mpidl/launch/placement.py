@@ -33,9 +33,10 @@ from mpidl.errors import (
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.files.runs import lock_checkpoints
-from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
+from mpidl.launch.identity import Sources, find_script_code
 from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
+from mpidl.launch.originals import pin_code
 from mpidl.launch.settings import RUNS, ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes, note_outage
 from mpidl.launch.supervisor.request import SupervisedRank
@@ -55,6 +56,7 @@ class JobPlan(msgspec.Struct, frozen=True):
         code: On several nodes, the paths of the script and of the user's files that it imports.
         software: On several nodes, rank 0's versions and its checksums of `code`.
         is_encrypted: Whether the script's process groups use the encrypted backend.
+        originals: What to run instead of the files that were edited after the job's submission.
     """
 
     nodes: tuple[int, ...] = ()
@@ -69,6 +71,7 @@ class JobPlan(msgspec.Struct, frozen=True):
     code: tuple[str, ...] = ()
     software: dict[str, str] = {}
     is_encrypted: bool = False
+    originals: Sources = {}
 
     @classmethod
     def decode(cls, answer: bytes) -> JobPlan:
@@ -172,10 +175,8 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     lock_checkpoints(settings, run)
     checkpoints = CheckpointTracker(run)
     code = find_script_code(settings.script, is_module=settings.is_module)
-    command = identify_process((settings.script, *settings.arguments), code, settings)
+    command, originals = pin_code(settings, code, run)
     checkpoints.prepare_job(settings, command)
-    if not restarts:
-        report_queued_edits(JobNotes(settings.notes), command)
     latest = checkpoints.latest.path
     is_resumable = latest or (restarts and not settings.checkpoints)
     more = fill_arguments(settings.restart_args, latest) if is_resumable else []
@@ -198,6 +199,7 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
         code=code if len(counts) > 1 else (),
         software=_describe_node(code) if len(counts) > 1 else {},
         is_encrypted=is_encrypted,
+        originals=originals,
     )
 
 

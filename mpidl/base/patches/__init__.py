@@ -6,6 +6,7 @@
 * `untraced`: keeps `torch.compile` out of mpidl's hooks and wrappers.
 * `loaders`: the patches of DataLoader in the trials of `mpidl check`.
 * `workers`: keeps stop signals from killing DataLoader workers.
+* `sources`: runs a job's original code instead of edited files.
 * `pretrained`: redirects `from_pretrained` of transformers to the files that a run has stored.
 * `paddle`: the replacements and private names of PaddlePaddle.
 * `lookup`: finds names, and raises a clear error if the installed PyTorch lacks one.

@@ -142,6 +142,10 @@ START_WORKERS = AttributePatch(
     "torch.utils.data.dataloader._MultiProcessingDataLoaderIter.__init__",
     "keep stop signals from killing DataLoader workers",
 )
+_ORIGINAL = "run a job's original code after an edit"
+MODULE_CODE = AttributePatch("importlib.machinery.SourceFileLoader.get_code", _ORIGINAL)
+OPEN_CODE = AttributePatch("io.open_code", _ORIGINAL)
+SPAWN_DATA = AttributePatch("multiprocessing.spawn.get_preparation_data", _ORIGINAL)
 SPAWNED_PROCESSES = AttributePatch(
     "torch.multiprocessing.ProcessContext.__init__", "notice that a script starts its own ranks"
 )

@@ -25,7 +25,7 @@ MARKERS = ".saving"  # in the run directory; has a file for each save in progres
 SAVE_SECONDS = 600.0  # that the end of a job waits for such a save
 _FULL = errno.ENOSPC, errno.EDQUOT
 _PROBE_BYTES = 1 << 20
-_cramped: set[Path] = set()  # files beside which a second copy did not fit
+cramped: set[Path] = set()  # files beside which a second copy did not fit
 
 
 def _writer_name() -> str:
@@ -98,7 +98,7 @@ def replace_safely(
         except (OSError, RuntimeError) as error:
             if not _is_disk_full(error, partial):
                 raise
-            _warn_of_space(target)
+            cramped.add(target)
             return False
         try:
             partial.replace(target)
@@ -124,7 +124,7 @@ def keeping_copy(name: str) -> Iterator[None]:
         yield
         return
     shortage = _find_shortage(target.parent)
-    if shortage is None and target not in _cramped:
+    if shortage is None and target not in cramped:
         yield
         return
     copy = _copy_aside(target)
@@ -208,7 +208,7 @@ def _can_replace(target: Path) -> bool:
     if not status.st_size:  # nothing can be lost, and `tempfile` may hold it open
         return False
     if disk.total and disk.free < status.st_size:
-        _warn_of_space(target)
+        cramped.add(target)
         return False
     return os.access(target, os.W_OK) and not _is_open(target)
 
@@ -250,12 +250,3 @@ def _is_disk_full(error: Exception, partial: Path) -> bool:
     except OSError as cause:
         return cause.errno in _FULL
     return False
-
-
-@cache
-def _warn_of_space(target: Path) -> None:
-    _cramped.add(target)
-    logger.warning(
-        f"the disk cannot hold a second copy of {target}, so it is overwritten in place; a kill "
-        "during that save would destroy it"
-    )

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 import threading
 import traceback
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from mpidl.base.environment import SAFE_SAVE, TRIAL
 from mpidl.base.patches.imports import after_import
-from mpidl.base.patches.replace import FILE_TESTS, READ_TENSORS, TORCH_SAVES, AttributePatch
+from mpidl.base.patches.replace import (
+    FILE_TESTS,
+    IO_OPEN,
+    OPEN,
+    READ_TENSORS,
+    TORCH_SAVES,
+    AttributePatch,
+)
 from mpidl.base.patches.untraced import untraced
-from mpidl.errors import ConfigError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files import access, saving
+from mpidl.launch.files.deferred import DeferredFile, is_torch_archive
 from mpidl.launch.files.patterns import CheckpointPattern, make_absolute, normal_path
 from mpidl.launch.files.record import SCRATCH_PREFIX, FileEvent, append_event
 from mpidl.launch.files.resuming import SelfResumption
@@ -37,6 +46,8 @@ _EVENTS = {
     "os.symlink": (1,),
 }
 _SUFFIXES = (*access.CHECKPOINT_SUFFIXES, ".keras", ".pdparams", ".msgpack", ".joblib")
+# In their order, with the values of a plain `open(path, "wb")`
+_OPEN_ARGUMENTS = dict(file="", mode="wb", buffering=-1, encoding=None, errors=None, newline=None)  # noqa: C408
 _LAUNCHER = "mpidl.launch.rank", "mpidl.launch.files", "mpidl.launch.verify", "mpidl.base.patches"
 
 
@@ -44,6 +55,13 @@ def _is_called_by_mpidl() -> bool:
     """Return whether mpidl's own code uses a file, as `State` and the observer do."""
     names = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
     return any(name.startswith("mpidl.") and not name.startswith(_LAUNCHER) for name in names)
+
+
+class _Open(partial[Any]):
+    """Replaces `open`. Like the original, it can be stored in a class, and is pickled by name."""
+
+    def __reduce__(self) -> str:  # type: ignore[override]
+        return "open"
 
 
 class FileWatch:
@@ -66,10 +84,12 @@ class FileWatch:
         self._recorded: set[FileEvent] = set()
         self._last_write: FileEvent | None = None
         self._last_save = ""  # which the script may rename
+        self._saving: list[object] = []  # the files of the saves in progress, in any thread
 
     def install(self) -> None:
         """Observe this process until it ends."""
         after_import("torch", self._wrap_save)
+        self._observer.before_step = self._require_space
         settings = self._settings
         if not (self._patterns or self._resumption or settings.hang_timeout):
             return
@@ -128,16 +148,13 @@ class FileWatch:
 
         @untraced
         def protected(obj: object, f: Any, *args: Any, **options: Any) -> None:
-            def write(file: object) -> None:
-                original(obj, file, *args, **options)
-
             observer = self._observer
-            with saving.announcing_save(observer.run) if observer.ranks > 1 else nullcontext():
-                if not (self._protects and isinstance(f, str | os.PathLike)):
-                    write(f)
-                elif not self._replace(os.fsdecode(f), write):
-                    with saving.keeping_copy(os.fsdecode(f)):
-                        write(f)
+            self._saving.append(f)
+            try:
+                with saving.announcing_save(observer.run) if observer.ranks > 1 else nullcontext():
+                    self._save(f, lambda file: original(obj, file, *args, **options))
+            finally:
+                self._saving.remove(f)
 
         @wraps(original)
         def save(obj: object, f: Any, *args: Any, **options: Any) -> None:
@@ -148,18 +165,64 @@ class FileWatch:
 
         for patch in TORCH_SAVES:
             patch.replace_permanently(save)
+        if self._protects:
+            opener = wraps(open)(_Open(self._open, OPEN.current()))
+            opener.__module__ = "builtins"
+            OPEN.replace_permanently(opener)
+            IO_OPEN.replace_permanently(opener)
         if private.register_script_operator:  # TorchScript recognizes the function by its identity
             private.register_script_operator(save, "aten::save")
 
-    def _replace(self, name: str, write: Callable[[str], None]) -> bool:
+    def _open(self, original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Open a file as `open` does, but do not yet empty a checkpoint."""
+        given = dict(zip(_OPEN_ARGUMENTS, args, strict=False)) | options
+        name = given.pop("file", None)
+        is_plain = given.get("mode") == "wb" and given.items() <= _OPEN_ARGUMENTS.items()
+        if is_plain and isinstance(name, str | Path) and len(args) <= len(_OPEN_ARGUMENTS):
+            found: list[bool] = []
+            self._run_hook(lambda: found.append(is_torch_archive(str(name))))
+            if any(found):
+                return io.BufferedWriter(DeferredFile(str(name)))
+        return original(*args, **options)
+
+    def _save(self, file: Any, write: Callable[[Any], None]) -> None:
+        """Call `write` so that a kill cannot destroy the old content of a path or an open file."""
+
+        def write_unnamed(name: str) -> None:  # a path would be stored in the archive
+            with io.BufferedWriter(io.FileIO(name, "wb")) as opened:
+                write(opened)
+
+        raw = getattr(file, "raw", None)
+        if self._protects and isinstance(file, str | os.PathLike):
+            self._replace(os.fsdecode(file), write)
+        elif isinstance(raw, DeferredFile) and raw.is_untouched and not file.tell():
+            with raw.detached() as name:
+                self._replace(name, write_unnamed)
+            file.seek(0, os.SEEK_END)
+        else:
+            write(file)
+
+    def _replace(self, name: str, write: Callable[[str], None]) -> None:
         def before(scratch: Path) -> None:
             self._run_hook(self._before_write, normal_path(name), True)
             self._record(FileEvent("scratch", str(scratch)))
 
-        if not saving.replace_safely(name, write, before):
-            return False
-        self._on_native(name, "w", True)
-        return True
+        if saving.replace_safely(name, write, before):
+            self._on_native(name, "w", True)
+        else:
+            with saving.keeping_copy(name):
+                write(name)
+
+    def _require_space(self) -> None:
+        """End the job after a save in place, at the moment when that loses no work."""
+        if saving.cramped and not self._saving and os.getpid() == self._process:
+            error = CheckpointError(
+                "is complete, but the disk cannot hold a second copy, so a kill during the next "
+                "save would destroy it",
+                file=min(saving.cramped),
+                remedy=f"free space and resume the run, or set {SAFE_SAVE.name}=off",
+            )
+            self._observer.end_job(JobEnding(1, self._observer.rank, str(error), is_final=True))
 
     def _record(self, event: FileEvent) -> None:
         if event == self._last_write or event in self._recorded:

@@ -6,7 +6,7 @@ They share a path prefix, which the ranks derive from MPIDL_SAVED. Their suffixe
 * `progress`: a text that changes with other progress, such as a finished chunk
 * `resumes`: the script will resume, even if it has no checkpoint yet; from this folder, if known
 * `ending`: the exit status and the error with which a rank has ended the attempt
-* `code`: the checksums of a script's code at its submission
+* `code`: a script's code at its submission (`mpidl.launch.originals`)
 * `end`: the script has finished
 * `sigterm`: rank 0 has received SIGTERM, which may announce a preemption
 * `limit`: the allocation ends within this many seconds (from the supervisor)

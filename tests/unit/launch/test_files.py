@@ -210,6 +210,48 @@ def test_a_kill_during_a_save_repeats_only_the_steps_since_the_previous_one(laun
     assert findings.repeated_steps == 4 and findings.warnings == [findings.samples]
 
 
+OPEN_FILES = """
+import io, os, pickle, shutil, torch
+from pathlib import Path
+class Unsavable:
+    def __reduce__(self):
+        assert torch.load("last.pt") == 2  # what a kill would leave
+        raise ZeroDivisionError
+torch.save(1, "last.pt")
+with open("last.pt", "wb") as file:
+    torch.save(2, file)
+    file.write(b"end")
+torch.save(2, plain := io.BytesIO())
+assert Path("last.pt").read_bytes() == plain.getvalue() + b"end"
+try:
+    with Path("last.pt").open("wb") as file:
+        torch.save(Unsavable(), file)
+except ZeroDivisionError:
+    assert torch.load("last.pt") == 2
+for content in b"", b"short":
+    torch.save(3, "other.pt")
+    with open("other.pt", mode="wb") as file:
+        file.write(content)
+    assert Path("other.pt").read_bytes() == content
+assert pickle.loads(pickle.dumps(open)) is open
+
+shutil.disk_usage = lambda _, usage=shutil.disk_usage("."): usage._replace(free=0)
+sgd = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+torch.save(4, "last.pt")
+torch.save(5, open("last.pt", "wb"))
+sgd.step()
+torch.save(6, "last.pt")
+"""
+
+
+@pytest.mark.ci
+def test_an_open_file_is_saved_safely_and_a_full_disk_stops_after_the_save(launch):
+    torch = pytest.importorskip("torch")
+    Path("train.py").write_text(OPEN_FILES)
+    assert "MPIDL_SAFE_SAVE=off" in launch("train.py", 1)
+    assert torch.load("last.pt") == 5
+
+
 SLOW_SAVE = """
 import os, time
 if os.environ["RANK"] == "1":

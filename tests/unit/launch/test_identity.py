@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from mpidl.cli.main import main
 from mpidl.errors import ConfigError
 from mpidl.launch import identity
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.files.record import FileEvent, append_event
+from mpidl.launch.originals import StoredCode, pin_code, store_code
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
 from tests.support.raising import raises
@@ -31,7 +33,7 @@ def _in_folder(tmp_path, monkeypatch):
 
 def identify(*arguments, launch=None):
     code = identity.find_script_code("train.py", is_module=False)
-    return identity.identify_process(("train.py", *arguments), code, launch)
+    return identity.identify_process(("train.py", *arguments), identity.read_sources(code), launch)
 
 
 def begin(*arguments, **options):
@@ -192,12 +194,42 @@ def test_tasks_of_a_sweep_do_not_share_a_folder(monkeypatch):
     identity.check_identity(Path("out"), will_train=True)
 
 
-def test_an_edit_while_the_job_waits_is_reported(monkeypatch, capsys):
-    identity.note_submitted_code(JobNotes("job.sh"), list(identify().code))
+def test_a_queued_job_keeps_its_submitted_code(monkeypatch, capsys):
+    submitted = identify()
+    code = list(submitted.code)
+    store_code(note := JobNotes("job.sh").path("code"), StoredCode(identity.read_sources(code)))
     Path("objective.py").write_text("WEIGHT = 2")
     monkeypatch.setenv("PBS_ARRAY_INDEX", "3")
-    identity.report_queued_edits(JobNotes("job.sh.3"), identify())
-    assert capsys.readouterr().err.endswith(": objective.py\n")
+    command, originals = pin_code(ScriptLaunch("train.py", notes="job.sh.3"), code, Path())
+    assert originals == {"objective.py": b"WEIGHT = 1"} and command.code == submitted.code
+    assert "objective.py" in capsys.readouterr().err and note.stat().st_mode & 0o077 == 0
+
+
+EDITS_ITSELF = """
+import inspect, multiprocessing, os, pathlib, objective
+def show(who):
+    print(who, "first", objective.WEIGHT, inspect.getsource(objective).strip(), flush=True)
+if __name__ == "__main__":
+    if not os.path.exists("edited"):
+        pathlib.Path("edited").touch()
+        pathlib.Path("objective.py").write_text("WEIGHT = 500")
+        script = pathlib.Path(__file__)
+        script.write_text(script.read_text().replace("fir" + "st", "second"))
+        os.kill(os.getpid(), 9)
+    show("rank")
+    (child := multiprocessing.get_context("spawn").Process(target=show, args=["child"])).start()
+    child.join()
+"""
+
+
+@pytest.mark.ci("script")
+@pytest.mark.slow
+@pytest.mark.parametrize("script", [["train.py"], ["-m", "train"]], ids=["script", "module"])
+def test_a_restart_runs_the_original_code_and_a_new_job_the_edited_one(capfd, script):
+    Path("train.py").write_text(EDITS_ITSELF)
+    for version in "first 1 WEIGHT = 1", "second 500 WEIGHT = 500":
+        assert main(["launch", "--max-restarts=1", "--run-dir=run", *script]) == 0
+        assert capfd.readouterr().out == f"rank {version}\nchild {version}\n"
 
 
 def test_a_commit_without_a_restore_overwrites_nothing():

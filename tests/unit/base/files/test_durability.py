@@ -283,7 +283,7 @@ def test_a_script_overwrites_its_checkpoint(cuts):
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_script_overwrites_its_checkpoint_on_a_full_disk(cuts, monkeypatch, fails):
     write_file(path := cuts.root / "last.pt", b"old")
-    monkeypatch.setattr(saving, "_cramped", {path})
+    monkeypatch.setattr(saving, "cramped", {path})
     with suppress(OSError), saving.keeping_copy("last.pt"):
         path.write_text("new")
         if fails:
