@@ -33,8 +33,8 @@ _INSTANCE_METHODS = (
     *("set_backward_passes_per_step", "add_param_group"),
 )
 _REPEATED = (
-    "optimizer.step() called without optimizer.skip_synchronize() may all-reduce the gradients "
-    "again after synchronize(); call step() inside that context"
+    "optimizer.step() called without optimizer.skip_synchronize() after synchronize(): the result "
+    "is right, but a mean is all-reduced twice; call step() inside that context to save the time"
 )
 
 

@@ -100,8 +100,9 @@ class State:
     `loop` restores, commits and stops a script. Without it, call `restore` and `commit`; signals
     are then left as they are.
 
-    Each rank gets its own state back. If the number of ranks has changed, ranks keep only their
-    random generators and variables. Other state is that of rank 0, and a warning lists the losses.
+    Each rank gets its own state back. If the number of ranks has changed, those that existed
+    before keep their random generators and variables. Other state is that of rank 0, and a warning
+    lists the losses.
 
     Checkpoints have checksums and are written atomically. The folder is locked at the first
     `commit`, or at the first optimizer step after `restore`; a second job that uses the folder
@@ -147,7 +148,7 @@ class State:
         self._needs_start = True  # whether the next item may commit between its batches
         self._lacks_progress = False  # the checkpoint has trained, but not in `loop`
         self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()
-        self._loaders = LoaderStates(self._warn)
+        self._loaders = loaders = LoaderStates(self._warn)
         self._loop: ResumableLoop | None = None
         self._saved_loop: dict[str, Any] | None = None
         self._has_checkpoint: bool | None = None  # None before `restore`
@@ -161,6 +162,7 @@ class State:
         self._edits = OptimizerEdits(optimizers)
         for optimizer in optimizers.values():
             optimizer.register_step_pre_hook(lambda *_: lock.before_step())
+            optimizer.register_step_pre_hook(lambda *_: loaders.require_no_skip())
         for name, part in parts.items():
             setattr(self, name, part)
 
@@ -230,11 +232,6 @@ class State:
             note_resume(loop.steps)
             if self._context.is_root:
                 logger.notice(f"resuming from {self._folder} after step {loop.steps}")
-            if self._saved_loop.get("is_left"):  # such a record lacks "left_extent"
-                self._warn(
-                    "an earlier job has left state.loop with break, but its checkpoint does not "
-                    "record the range, so this job continues to train"
-                )
         else:
             self._require_untrained(items)
         self._loaders.begin_loop()
@@ -576,14 +573,15 @@ class State:
             self._saved_loop = _decode(stored.local or entries, LOOP)
             self._script.load(stored.local or entries, shards, same_ranks=same_ranks)
             fingerprint = _decode(entries, FINGERPRINT)
-            self._lacks_progress = not fingerprint or bool(
-                FingerprintHistory.decode(fingerprint).checkpoints
-            )
+            trained = FingerprintHistory.decode(fingerprint or b"").checkpoints
+            self._lacks_progress = not fingerprint or bool(trained)
             if same_ranks or context.is_root:
                 steps = self._saved_loop["steps"] if self._saved_loop else 0
                 self._verification.expect(fingerprint, context.rank, steps, has_edits=has_edits)
             loaders = _decode(stored.local or entries, LOADERS)
             self._loaders.restore(loaders)
+            if trained and self._has_checkpoint is None:  # a rollback may skip bad batches
+                self._loaders.expect_step(self._contents.loaders.values(), trained[-1].step)
         active = exchanges_of(self._contents.parameters())
         exchanges.restart(active)
         with context.fail_together(activity):

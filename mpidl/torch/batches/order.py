@@ -22,8 +22,19 @@ from mpidl.torch.resume.sources import pack_state, unpack_state
 MAX_DEPTH = 5  # of samplers within samplers, and of containers of indices
 MAX_TABLE = 1 << 22  # elements; a larger array with several axes holds samples
 PackedAttributes = dict[str, Tensor | None]  # None for an attribute that does not exist yet
-# Whether each restored loader and replayed epoch has its former order; None if that is unknown
-order_checks: deque[bool | None] = deque(maxlen=64)
+
+
+class OrderChecks(deque[bool | None]):
+    """Whether each restored loader and replayed epoch has its former order; None if unknown.
+
+    Attributes:
+        are_judged: Whether `State` or a callback reads them, and stops all ranks together.
+    """
+
+    are_judged = False
+
+
+order_checks = OrderChecks(maxlen=64)
 
 
 def batch_checksums(batch: object) -> list[bytes]:

@@ -15,13 +15,14 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, get_worker_info
 
+from mpidl.base.environment import ACCEPT_RESTART, TRIAL
 from mpidl.base.log import logger
 from mpidl.base.patches.private import LOADER_ITERATOR_KEY
 from mpidl.base.usercode import generators
 from mpidl.base.usercode.generators import Generators
 from mpidl.comm import launcher
 from mpidl.data.custom.seeding import mix_seed
-from mpidl.errors import ConfigError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.launch.verify.fingerprints import selection_checksum
 from mpidl.torch.batches.order import SamplerAttributes, order_checks
 from mpidl.torch.batches.samples import (
@@ -71,7 +72,11 @@ def count_batches(batches: Iterable[object]) -> int:
         return sys.maxsize
 
 
-def _warn_on_first_rank(text: str) -> None:
+def _report_lost_order(text: str) -> None:
+    """Raise CheckpointError, unless `State` or a callback will, or the user accepts the restart."""
+    if not (order_checks.are_judged or TRIAL.value or ACCEPT_RESTART.value == "1"):
+        remedy = f"build the loader as before. To train on anyway, set {ACCEPT_RESTART.name}=1"
+        raise CheckpointError(text, where="the restored loader", remedy=remedy)
     if _rank_and_size()[0] == 0:
         logger.warning(text)
 
@@ -270,7 +275,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             find,
             self._sampler_attributes,
             self._select,
-            _warn_on_first_rank,
+            _report_lost_order,
             seed,
             number,
             position,
@@ -367,7 +372,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         else:
             order_checks.append(None if fits or state["finished"] else False)
         if not (fits or state["finished"]):
-            _warn_on_first_rank(
+            _report_lost_order(
                 f"the epoch starts again: the loader was saved with {state['layout']} after batch "
                 f"{state['batches']}, but has {self._layout()}"
             )

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch.utils.data import DataLoader
 
+from mpidl.base.environment import ACCEPT_RESTART
 from mpidl.base.messages import list_names
-from mpidl.errors import ConfigError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.torch.batches.loader import SharedLoader
-from mpidl.torch.batches.resumable import ResumableLoader
+from mpidl.torch.batches.resumable import ResumableLoader, count_batches
 from mpidl.torch.resume.sources import UnclaimedStates, registered_loaders
 
 
@@ -20,6 +22,12 @@ def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:
     if not isinstance(loader, SharedLoader):
         return False
     return loader.legacy_seeds or loader not in given
+
+
+def _count_yielded(loader: ResumableLoader) -> int:
+    """Return the batches of all epochs so far; for a loader without a length, of this epoch."""
+    state = loader.state_dict()
+    return int((state["epoch"] - 1) * state["layout"].get("batches", 0) + state["batches"])
 
 
 def reject_persistent_workers(loaders: dict[str, Any], ignored: Collection[str]) -> None:
@@ -51,6 +59,7 @@ class LoaderStates:
         self._absent: set[str] = set()  # the saved loaders that did not exist at the restore
         self._unclaimed = UnclaimedStates()
         self._first_epochs: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # when first saved
+        self._limits: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # see `expect_step`
 
     def begin_loop(self) -> None:
         """Mark the existing loaders as lasting."""
@@ -91,6 +100,33 @@ class LoaderStates:
                 loader.legacy_seeds = isinstance(loader, SharedLoader)
             elif name in states:
                 loader.load_state_dict(states[name])
+
+    def expect_step(self, given: Collection[Any], steps: int) -> None:
+        """Limit the batches that the loaders restored in mid-epoch may yield before the next step.
+
+        Args:
+            steps: The optimizer steps so far, which show how many batches a step usually takes.
+        """
+        for loader in given if steps and ACCEPT_RESTART.value != "1" else ():
+            if isinstance(loader, ResumableLoader) and loader.restored_batches:
+                done = _count_yielded(loader)
+                finished = loader.restored_batches
+                skipped = min(finished, (count_batches(loader) or math.inf) - finished)
+                usual = 2 * math.ceil(done / steps) + 2  # allows for prefetching
+                self._limits[loader] = done + max(skipped, usual)
+
+    def require_no_skip(self) -> None:
+        """Raise CheckpointError if the script has discarded batches since `expect_step`."""
+        while self._limits:
+            loader, limit = self._limits.popitem()
+            if _count_yielded(loader) > limit:
+                raise CheckpointError(
+                    "the restarted script has skipped batches of a loader that already continues "
+                    "after the finished ones",
+                    where="mpidl.torch.State",
+                    remedy="remove the code that skips them. If it is intended, set "
+                    f"{ACCEPT_RESTART.name}=1",
+                )
 
     def warn_of_omissions(self, given: dict[str, Any], *, is_iterating: bool) -> None:
         """Warn of loaders that will not resume exactly.

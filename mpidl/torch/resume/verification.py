@@ -53,6 +53,7 @@ class LoopVerification:
         self._parameters = parameters
         self._has_saved = False
         LoopVerification.is_used = True
+        order_checks.are_judged = True
 
     @property
     def has_failed(self) -> bool:

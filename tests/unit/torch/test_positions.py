@@ -29,6 +29,7 @@ class Job:
         torch.manual_seed(0)
         self.loader = build()
         self.warnings = []
+        order_checks.are_judged = True  # as by State
         self.epochs = Epochs(self.warnings.append)
         self.states = LoaderStates(self.warnings.append)
         if saved:

@@ -4,6 +4,7 @@ import random
 import signal
 import threading
 from contextlib import suppress
+from itertools import islice
 from types import SimpleNamespace
 
 import numpy as np
@@ -200,6 +201,62 @@ def test_a_rollback_repeats_batches_and_another_loader_starts_again(tmp_path, ca
         break
     assert state.restore() and list(state.iterate("ab")) == list("ab")
     assert capfd.readouterr().err.count("starts again") == 2
+
+
+@pytest.mark.parametrize("accumulated", [1, 4])
+@pytest.mark.parametrize("skips", [False, True])
+def test_skipping_the_finished_batches_again_is_an_error(tmp_path, restart, accumulated, skips):
+    def train(last):
+        loader = hvd.resumable(DataLoader(torch.ones(40, 1)))
+        net = torch.nn.Linear(1, 1)
+        sgd = torch.optim.SGD(net.parameters())
+        state = State(tmp_path, net=net, sgd=sgd, loader=loader, done=0)
+        state.restore()
+        for x in islice(loader, state.done * skips, None):
+            net(x).backward()
+            state.done += 1
+            if state.done % accumulated == 0:
+                sgd.step()
+            if state.done == last:
+                state.commit()
+                break
+        return state.done
+
+    train(12)
+    restart()
+    if skips:
+        with pytest.raises(CheckpointError, match="skipped"):
+            train(40)
+    else:
+        assert train(40) == 40
+
+
+def test_a_loader_without_state_rejects_another_length_or_order(monkeypatch):
+    def build(samples, seed):
+        class Sampler(torch.utils.data.Sampler):
+            def __iter__(self):
+                return iter(random.Random(seed).sample(range(9), samples))
+
+            def __len__(self):
+                return samples
+
+        return hvd.resumable(DataLoader(range(9), sampler=Sampler()))
+
+    def resume(loader):
+        loader.load_state_dict(saved)
+        return list(loader)
+
+    monkeypatch.setattr(order_checks, "are_judged", False)
+    first = build(8, 0)
+    batches = iter(first)
+    next(batches), next(batches)
+    saved = first.state_dict()
+    assert resume(build(8, 0)) == list(batches)
+    for changed in (9, 0), (8, 1):
+        with pytest.raises(CheckpointError, match="MPIDL_ACCEPT_RESTART"):
+            resume(build(*changed))
+    monkeypatch.setenv("MPIDL_ACCEPT_RESTART", "1")
+    assert len(resume(build(9, 0))) == 9
 
 
 @pytest.mark.parametrize(
