@@ -154,7 +154,7 @@ def global_batch_norm(
     layer = repr(name) if name else f"with {x.shape[1]} channels"
     reduction.calls.record(layer, len(x), may_join=reduction.is_explicit)
     call = _Call(layer, reduction.compare, *state, running_mean, running_var, momentum, eps)
-    if is_weight_of(module, weight):
+    if is_weight_of(module, weight, is_copy=id(module) not in _registered):
         return _normalize(x, weight, bias, call, reduction)
     is_shared = _is_shared_parameter(weight, x, call)
     if weight is None or (x.is_cpu and is_shared):

@@ -33,6 +33,7 @@ from mpidl.adapter.lightning.classes import defines
 from mpidl.adapter.memory import trim_heap
 from mpidl.adapter.module_pass import ModulePass
 from mpidl.adapter.norm_calls import reject_scripted_norms
+from mpidl.adapter.norm_references import find_norm_references
 from mpidl.adapter.sharded.binding import ReadOnlyBinding, ShardedBinding
 from mpidl.adapter.state import BufferState, stored, stored_shape
 from mpidl.adapter.tensors import FLOAT, Arguments, from_numpy, to_array, to_tensor
@@ -205,7 +206,8 @@ class TorchModule(Layer, PythonState):
             self.counts_passes = self._blueprint.ignores_samples
             self.is_reproducible = not self._blueprint.unstable
             self.has_batch_statistics |= trial.has_batch_statistics
-            self.needs_collective = self._synchronized and self.has_batch_statistics
+            has_norm = self.has_batch_statistics or find_norm_references(self.module).may_train
+            self.needs_collective = self._synchronized and has_norm
         return trial
 
     def describe_call(self) -> ModuleCall | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import torch
+from torch.nn.parameter import is_lazy
 
 from mpidl.base.patches import private
 from mpidl.base.patches.batch_norm import callers
@@ -58,7 +59,9 @@ def mark_weights(module: torch.nn.Module, path: str) -> None:
     paths: dict[int, list[str]] = {}
     for prefix, part in parts.items():
         for name, tensor in part.named_parameters(prefix, recurse=False, remove_duplicate=False):
-            if type(tensor) is torch.nn.Parameter and tensor.shape in shapes:
+            is_plain = type(tensor) is torch.nn.Parameter
+            is_lazy_norm = is_lazy(tensor) and isinstance(part, private.BatchNormBase)
+            if is_lazy_norm or (is_plain and tensor.shape in shapes):
                 paths.setdefault(id(tensor), []).append(name)
                 vars(tensor)[PATHS_MARK] = ", ".join(paths[id(tensor)])
 
@@ -70,14 +73,21 @@ def remove_marks(module: torch.nn.Module) -> None:
         vars(tensor).pop(PATHS_MARK, None)
 
 
-def is_weight_of(layer: torch.nn.Module | None, weight: torch.Tensor | None) -> bool:
-    """Return whether `layer` is a batch norm layer, and `weight` is only its own, or None."""
+def is_weight_of(
+    layer: torch.nn.Module | None, weight: torch.Tensor | None, *, is_copy: bool
+) -> bool:
+    """Return whether `layer` is a batch norm layer, and `weight` is only its own, or None.
+
+    Args:
+        is_copy: The layer is a copy of a registered one, so its parameters have no marks.
+    """
     if weight is not None and not isinstance(weight, torch.nn.Parameter):
         return False
     if not isinstance(layer, private.BatchNormBase):
         return False
     usual = f"{vars(layer).get(COPY_MARK)}.weight".removeprefix(".")
-    is_exclusive = getattr(weight, PATHS_MARK, usual) == usual
+    is_markable = type(weight) is torch.nn.Parameter and not is_copy
+    is_exclusive = getattr(weight, PATHS_MARK, "" if is_markable else usual) == usual
     return is_exclusive and private.parameter_table(layer).get("weight") is weight
 
 
@@ -88,6 +98,9 @@ def name_whole_parameter(weight: torch.Tensor | None) -> str:
     if PATHS_MARK in vars(weight):
         return str(vars(weight)[PATHS_MARK])
     for module in callers():
+        is_layer = isinstance(module, private.BatchNormBase)
+        if is_layer and private.parameter_table(module).get("weight") is weight:
+            return ""  # it was assigned from outside, and may be another one on each rank
         if isinstance(module, torch.nn.Module) and COPY_MARK in vars(module):
             for name, tensor in module.named_parameters(vars(module)[COPY_MARK]):
                 if tensor is weight:

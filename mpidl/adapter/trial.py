@@ -127,13 +127,16 @@ class TrialInput:
 
     def call(self, module: Any, number: int = 0, samples: int = 0) -> Any:
         """Run the module on a batch of `make_batch`."""
+        return self.call_on(module, self.make_batch(number, samples or self.settings.samples))
+
+    def call_on(self, module: Any, batch: HostBatch) -> Any:
+        """Run the module on a batch."""
         settings, arguments = self.settings, self.arguments
-        samples = samples or settings.samples
-        inputs = arguments.tensors(self.make_batch(number, samples), getattr(torch, self.dtype))
+        inputs = arguments.tensors(batch, getattr(torch, self.dtype))
         has_ids = self.takes_ids or "int64" in arguments.dtypes.values()
         with (
             settings.device.autocast(settings.precision, is_sharded=settings.is_sharded),
-            _OtherRanks() if samples == 1 else nullcontext(),
+            _OtherRanks() if len(batch) == 1 else nullcontext(),
             _CheckedIds() if has_ids and settings.device.kind != "cpu" else nullcontext(),
         ):
             return arguments.call(module, move_batch(inputs, settings.device), is_trial=True)

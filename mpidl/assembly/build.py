@@ -562,7 +562,8 @@ def check_built_model(config: Config, model: Model, replicas: int, *, host_memor
 
 def localize_batch_norm(model: Model, sync: SyncConfig, ranks: int) -> None:
     """Make batch norm use each rank's own statistics if the strategy is asynchronous."""
-    layers = [each for each in model.walk() if each.has_batch_statistics and each.needs_collective]
+    layers = [each for each in model.walk() if each.needs_collective]
+    layers = [each for each in layers if each.has_batch_statistics or each.kind == TORCH]
     if not (layers and ranks > 1 and issubclass(sync.chosen, AsynchronousStrategy)):
         return
     for layer in layers:

@@ -342,6 +342,32 @@ class PythonReplicas:
             names += self._copy_state(name, exports[name], source) if flag else []
             self._warn(name, "ranks", names, _RANKS.format(source=source))
 
+    def require_equal_buffers(self, setting: str) -> None:
+        """Raise ConfigError if the first steps have changed a buffer by rank. Collective."""
+        context, model = self._context, self._model
+        if not self.has_modules or context.size == 1:
+            return
+        modules = modules_of(model).values()
+        exempt = {name for module in modules for name in module.harmless}
+        checksums = self._checksums()
+        first = context.bcast_object(checksums, dict[str, int])
+        local = [name for name in checksums if checksums[name] != first.get(name, checksums[name])]
+        for name in sorted(set().union(*context.allgather_object(local, list[str]))):
+            if self._buffers[name] in exempt or name in self.unfrozen:
+                continue
+            value = np.array(model.ops.to_host(model.parameters.value(name))).ravel()
+            reference = np.frombuffer(context.bcast_object(value.tobytes(), bytes), value.dtype)
+            with context.fail_together("comparing the buffers"):
+                # Ranks with other hardware round differently.
+                if abs(value - reference).max() > 1e-4 * abs(reference).max():
+                    raise ConfigError(
+                        f"training changes {self._buffers[name]} according to the samples of each "
+                        "rank, so the result would depend on the number of ranks",
+                        setting=setting,
+                        remedy=f"set {setting} = true to accept that; or update this state from "
+                        "step.gather in a training_step",
+                    )
+
     def _export_all(self) -> dict[str, Export]:
         """Return the state of each module and loss, or raise if it is incomplete. Collective."""
         with self._context.fail_together("saving the state of the module"):

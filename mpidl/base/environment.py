@@ -242,7 +242,8 @@ ACCEPT_RESTART = Variable(
 ACCEPT_FILES = Variable(
     "MPIDL_ACCEPT_FILES",
     "0",
-    "1: use a trained model although a file that its code reads has changed",
+    "1: use a trained model although a file that its code reads has changed, or an attribute of a "
+    "custom layer that could not be saved",
 )
 RETRY_SECONDS = Variable(
     "MPIDL_RETRY_SECONDS",

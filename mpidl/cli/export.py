@@ -55,8 +55,8 @@ class ExportCommand(Command, frozen=True):
         shard_mib: Maximum size of each safetensors file in a model's folder, in MiB.
         grid: Export a convolutional model to ONNX for this many points along each spatial axis, as
             in 36,68 for a subdomain with its halo (default: the training grid).
-        public_names: For a run with [privacy]: confirm that its categories and class names are
-            public, and export them.
+        public_names: For a run with [privacy]: confirm that its categories, class names and
+            normalization statistics are public, and export them.
         incomplete: Write the export even if it lacks trained parameters or state, or has a constant
             where the module reads a value.
     """
@@ -84,7 +84,12 @@ class ExportCommand(Command, frozen=True):
         """Export the model on rank 0. Collective."""
         from mpidl.importers.opener.function import describe_expected_input
         from mpidl.inference.export.completeness import accepting_incomplete
-        from mpidl.inference.export.preprocessing import refuse_private_names
+        from mpidl.inference.export.folder import HuggingFaceFolder
+        from mpidl.inference.export.preprocessing import (
+            refuse_private_names,
+            refuse_private_statistics,
+        )
+        from mpidl.inference.export.safetensors_file import Safetensors
         from mpidl.storage import current_operation
 
         context = init()
@@ -109,6 +114,8 @@ class ExportCommand(Command, frozen=True):
                 self.audit.add_model(predictor.loaded.files)
                 if not self.public_names:
                     refuse_private_names(predictor)
+                    if not isinstance(exporter, Safetensors | HuggingFaceFolder):
+                        refuse_private_statistics(predictor)
                 with accepting_incomplete(self.incomplete):
                     written = exporter.write(predictor)
                 if opener := predictor.spec.opener:

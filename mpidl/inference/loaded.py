@@ -19,6 +19,7 @@ from mpidl.assembly.build import check_same_parameters, rebuild_for_data
 from mpidl.assembly.custom.build import build_step_model, step_layer
 from mpidl.assembly.frozen import as_saved, build_for_inference
 from mpidl.assembly.handbuilt.rebuild import LayerClasses, rebuild_network
+from mpidl.assembly.handbuilt.summaries import require_restored_attributes
 from mpidl.assembly.inputs import Inputs
 from mpidl.assembly.lock import CopyableLock
 from mpidl.assembly.module_search import may_be_due_to_made_up_values
@@ -420,6 +421,8 @@ def open_run(
         run = LoadedRun(saved.path, meta, context, backend, placement, options, code)
         run.loss_state = saved.state if is_code(run.config.loss.name) else None
         quantized.load(saved, run.model)
+    if meta.network is not None:
+        require_restored_attributes(run.model, meta.network)
     warn_of_unresolved_labels(run.task, run.model, "train the model in float64")
     return run
 

@@ -30,6 +30,7 @@ def check_new_run(parts: Parts) -> None:
     config = parts.plan.config
     with parts.data.context.fail_together("checking the settings"):
         _check_probabilities(parts)
+        _check_norm_calls(parts)
         _check_module(parts)
         _check_resolution(parts)
         if not config.data.trust_held_out:
@@ -98,6 +99,22 @@ def _check_broadcast(parts: Parts) -> None:
         )
 
 
+def _check_norm_calls(parts: Parts) -> None:
+    module = cast("TorchModule", parts.model.layers[0])
+    if module.kind != TORCH or not module._synchronized or parts.step.context.size == 1:
+        return
+    from mpidl.adapter.norm_references import find_norm_references  # imports PyTorch
+
+    if name := find_norm_references(module.module).unwrapped:
+        raise ConfigError(
+            f"a batch norm ({name}) cannot be synchronized, and would use the statistics of each "
+            "rank",
+            where=module.title,
+            setting="model.synchronized",
+            remedy="call torch.nn.functional.batch_norm; or set model.synchronized = false",
+        )
+
+
 def _check_module(parts: Parts) -> None:
     layer = parts.model.layers[0]
     if layer.kind != TORCH or parts.task.spec.task == CUSTOM:
@@ -107,7 +124,9 @@ def _check_module(parts: Parts) -> None:
     check_volume(parts.task, parts.model)
     names = [name for name in module._blueprint.sample_state if name not in module.harmless]
     passes = parts.step.context.size * parts.step.micro_batches
-    if names and passes > 1 and not parts.plan.config.train.per_rank_state:
+    if passes == 1 or parts.plan.config.train.per_rank_state:
+        return
+    if names:
         raise ConfigError(
             f"forward changes {list_names(names)} according to its samples, so {passes} passes "
             "over parts of a batch give another result than one pass",
@@ -115,6 +134,15 @@ def _check_module(parts: Parts) -> None:
             setting=PER_RANK_STATE,
             remedy=f"set {PER_RANK_STATE} = true to accept that; or update this state from "
             "step.gather in a training_step",
+        )
+    if module._blueprint.mixes_samples():
+        raise ConfigError(
+            f"the outputs for one sample depend on the other samples, so {passes} passes over "
+            "parts of a batch give another result than one pass",
+            where=module.title,
+            setting=PER_RANK_STATE,
+            remedy="look for an operation over the first axis, such as attention without "
+            f"batch_first=True; or set {PER_RANK_STATE} = true to accept that",
         )
 
 

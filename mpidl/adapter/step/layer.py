@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -22,6 +21,7 @@ from mpidl.adapter.lightning.classes import defines, is_lightning
 from mpidl.adapter.lightning.support import check_lightning, check_one_optimizer
 from mpidl.adapter.module import TorchModule
 from mpidl.adapter.module_pass import ModulePass
+from mpidl.adapter.norm_references import find_norm_references
 from mpidl.adapter.optim import read_optimizers
 from mpidl.adapter.step.terms import describe_samples, move_batch, parse_result, step_error
 from mpidl.adapter.tracking.blueprint import ModuleBlueprint
@@ -89,31 +89,9 @@ class _UntriedBlueprint(ModuleBlueprint):
             resized=frozenset(name for name in buffers if id(buffers[name]) in resized),
         )
         call = TrialInput(shape, self.arguments, "float32")
-        return ModuleTrial(
-            call, (), (), _calls_batch_norm(module), True, True, 0, 0.0, effects, None
-        )
-
-
-def _calls_batch_norm(module: Any) -> bool:
-    """Return whether the module's methods, or functions that they use, mention `batch_norm`.
-
-    A false positive is harmless: it only makes all ranks run their passes together.
-    """
-    classes = {kind for part in module.modules() for kind in type(part).__mro__}
-    pending = [member for kind in classes for member in vars(kind).values()]
-    seen = set()
-    while pending:
-        function = pending.pop()
-        if not inspect.isfunction(function) or function in seen:
-            continue
-        seen.add(function)
-        pending.append(getattr(function, "__wrapped__", None))
-        if function.__globals__.get("__name__", "").partition(".")[0] not in ("torch", "mpidl"):
-            names = function.__code__.co_names
-            if "batch_norm" in names:
-                return True
-            pending += map(function.__globals__.get, names)
-    return False
+        # A false positive is harmless: it only makes all ranks run their passes together.
+        has_norm = find_norm_references(module).has_name
+        return ModuleTrial(call, (), (), has_norm, True, True, 0, 0.0, effects, None)
 
 
 class StepModule(TorchModule):

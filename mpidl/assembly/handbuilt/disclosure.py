@@ -1,12 +1,18 @@
-"""Warns of the state of a custom layer that a save drops, and of the data that it stores."""
+"""Finds the state of a custom layer that a save drops, and warns of the data that it stores."""
 
 from __future__ import annotations
 
+import dis
+import inspect
 from collections.abc import Iterator
+from functools import cache
 from types import ModuleType
+
+from msgspec.structs import replace
 
 from mpidl import nn
 from mpidl.assembly.handbuilt.layers import MANAGED, describe_layer
+from mpidl.assembly.handbuilt.summaries import summarize_value
 from mpidl.base.log import logger
 from mpidl.checkpoint.file.network import StoredLayer, StoredNetwork
 from mpidl.nn.construction import construction_of
@@ -22,12 +28,13 @@ def disclose_custom_layers(model: nn.Model, network: StoredNetwork) -> None:
         reported = construction_of(layer).reported
         title = f"layer {stored.name} ({stored.class_name})"
         dropped = [] if stored.problem else _list_dropped(layer, stored)
-        if names := [name for name in dropped if ("attribute", name) not in reported]:
+        caches = [name for name in dropped if name not in stored.summaries]
+        if names := [name for name in caches if ("attribute", name) not in reported]:
             reported.update(("attribute", name) for name in names)
             logger.warning(
-                f"{title} is saved without {', '.join(names)}; a loaded model has the "
-                "constructor's values instead\n  what to do: if these can differ and affect the "
-                "outputs, keep them as numbers or NumPy arrays, without a leading underscore"
+                f"{title} is saved without {', '.join(names)}, which its forward method assigns, "
+                "as it would a cache\n  what to do: if later passes need these values, keep them "
+                "as numbers or NumPy arrays, without a leading underscore"
             )
         for name, encoded in stored.arguments.items():
             if ("argument", name) in reported or (size := _count_bytes(encoded)) <= LARGE_ARGUMENT:
@@ -38,6 +45,35 @@ def disclose_custom_layers(model: nn.Model, network: StoredNetwork) -> None:
                 f"{size / 2**20:.1f} MiB\n  what to do: if its readers must not get these data, "
                 "pass the constructor only what it computes from them"
             )
+
+
+def add_summaries(model: nn.Model, network: StoredNetwork) -> StoredNetwork:
+    """Add a summary of each attribute that is not saved, with which a load verifies it."""
+    layers = list(network.layers)
+    for index, (layer, stored) in enumerate(zip(model.walk(), network.layers, strict=False)):
+        if stored.is_custom and not stored.problem:
+            names = [n for n in _list_dropped(layer, stored) if n not in _find_caches(type(layer))]
+            summaries = {name: summarize_value(vars(layer)[name]) for name in names}
+            layers[index] = replace(stored, summaries=summaries)
+    return replace(network, layers=tuple(layers))
+
+
+@cache
+def _find_caches(kind: type) -> set[str]:
+    """Return the attributes that `forward`, or a method that it calls, assigns or adds items to."""
+    methods, caches = ["forward"], set()
+    for method in methods:
+        functions = (vars(base).get(method) for base in kind.__mro__)
+        codes = [inspect.unwrap(each).__code__ for each in functions if inspect.isfunction(each)]
+        for code in codes:
+            codes += filter(inspect.iscode, code.co_consts)
+            methods += [name for name in code.co_names if name not in methods]
+            for step in dis.get_instructions(code):
+                if step.opname == "STORE_ATTR":
+                    caches.add(step.argval)
+                elif step.opname == "STORE_SUBSCR" or step.argval == "setdefault":
+                    caches.update(name for name in code.co_names if name.startswith("_"))
+    return caches
 
 
 def list_unsaved_attributes(model: nn.Model) -> Iterator[tuple[nn.Layer, str]]:

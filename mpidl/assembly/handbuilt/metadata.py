@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from mpidl.assembly.conventions import note_probabilities
 from mpidl.assembly.handbuilt import fields
-from mpidl.assembly.handbuilt.disclosure import disclose_custom_layers
+from mpidl.assembly.handbuilt.disclosure import add_summaries, disclose_custom_layers
 from mpidl.assembly.handbuilt.layers import describe_network, find_layer_difference
 from mpidl.assembly.handbuilt.normalization import Normalization
 from mpidl.assembly.model_source import name_model
@@ -85,7 +85,7 @@ class ModelDescriber:
 
         If `meta` has inputs, its settings already describe the model.
         """
-        network = describe_network(self.model)
+        network = add_summaries(self.model, describe_network(self.model))
         disclose_custom_layers(self.model, network)
         network = replace(
             network, is_named=bool(meta.inputs), has_normalization=self.normalization is not None

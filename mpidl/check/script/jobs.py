@@ -10,8 +10,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
 from pathlib import Path
@@ -335,6 +335,23 @@ def find_caches() -> list[str]:
             is_whole = "cache" in root.name.lower() or not root.exists()
             caches += [root] if is_whole else [root / part for part in parts]
     return [str(path) for path in caches if not Path.cwd().is_relative_to(path.resolve())]
+
+
+@contextmanager
+def providing_caches() -> Iterator[None]:
+    """Create the missing caches, which a confined trial could not; then remove the unused ones."""
+    folders = {folder for name in find_caches() for folder in (Path(name), *Path(name).parents)}
+    created = []
+    for folder in sorted(folders):
+        with suppress(OSError):
+            folder.mkdir()
+            created.append(folder)
+    try:
+        yield
+    finally:
+        for folder in reversed(created):
+            with suppress(OSError):
+                folder.rmdir()
 
 
 def _end_job(process: subprocess.Popen[bytes], ranks: list[int], records: Path) -> None:

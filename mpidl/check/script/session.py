@@ -20,7 +20,13 @@ from mpidl.base.log import logger
 from mpidl.check.findings import CheckReport, CheckResult, CheckRow
 from mpidl.check.script import ranks
 from mpidl.check.script.advice import suggest_callback
-from mpidl.check.script.jobs import PLACEHOLDER, JobRecords, ScriptCommand, ScriptTrial
+from mpidl.check.script.jobs import (
+    PLACEHOLDER,
+    JobRecords,
+    ScriptCommand,
+    ScriptTrial,
+    providing_caches,
+)
 from mpidl.check.script.mirror import PREFIX, name_family
 from mpidl.check.script.records import RandomPlan, ScriptStep
 from mpidl.check.script.restarts import check_restart, require_exact
@@ -58,6 +64,7 @@ def check_script(
         except OSError as error:
             what = f"cannot create a scratch directory: {os_words(error)}"
             raise ConfigError(what, option="--scratch", remedy="name a writable one") from error
+        stack.enter_context(providing_caches())
         return _Session(command, *(folder.resolve() for folder in folders)).check(show)
 
 

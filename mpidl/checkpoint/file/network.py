@@ -20,6 +20,7 @@ class StoredLayer(msgspec.Struct, frozen=True, omit_defaults=True):
         state: Like `attributes`, but training may change them, so they are never compared.
         code: For a user's class, its "file.py:Name" and checksum, if its source is known.
         problem: Why the layer cannot be constructed again, or "".
+        summaries: Stand for the attributes that cannot be saved, which the constructor must set.
     """
 
     name: str
@@ -30,6 +31,7 @@ class StoredLayer(msgspec.Struct, frozen=True, omit_defaults=True):
     state: dict[str, Any] = {}
     code: tuple[str, str] | None = None
     problem: str = ""
+    summaries: dict[str, tuple[float, float]] = {}
 
 
 class StoredNetwork(msgspec.Struct, frozen=True):

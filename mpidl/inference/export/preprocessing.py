@@ -102,6 +102,23 @@ def _describe_transforms(transforms: InputTransforms) -> Description:
     return description
 
 
+def refuse_private_statistics(predictor: Predictor) -> None:
+    """Raise ConfigError if a private run's whole model has statistics of its data."""
+    spec, config = predictor.spec, predictor.config
+    if not config.privacy.is_on:
+        return
+    is_given = config.data.mean is not None and config.data.std is not None
+    of_inputs = not (is_given or predictor.model.takes_ids) and _is_scaled(spec.features)
+    is_imputed = any(field.missing for field in spec.features)
+    if of_inputs or is_imputed or _is_scaled(spec.target.fields) or spec.fitted.settings:
+        raise ConfigError(
+            "the export would hold statistics of the private data, such as means, without noise",
+            option="--public-names",
+            remedy="export a .safetensors file, which omits them; or, if they and the names of "
+            "categories and classes are public knowledge, add --public-names",
+        )
+
+
 def refuse_private_names(predictor: Predictor) -> None:
     """Raise ConfigError if a private run has names that single samples may have contributed."""
     spec = predictor.spec

@@ -79,6 +79,17 @@ class LossReview:
         """Scale the terms of the losses until `hooks` is closed. Collective."""
         if self._scaler.declaration == "per_rank":
             return
+        if any(loss.numel() != 1 for loss in losses):
+            if self._scaler.declaration == "mean" or not batch_weights.in_loop:
+                return
+            raise ConfigError(
+                "backward is called on a tensor with several elements, which does not show "
+                "whether the loss is a mean or a sum",
+                where="use_all_ranks",
+                remedy='call it on a scalar, such as losses.sum(); or pass loss="mean" if the '
+                "given gradient is that of a mean over this rank's samples",
+                agreed=True,
+            )
         samples = batch_weights.local_samples
         terms = [term for loss in losses for term in find_terms(loss.grad_fn, samples)]
         reader = TermReader(terms, samples, dist.size(), batch_weights.calls)
@@ -259,9 +270,9 @@ def _reaches_shared(roots: list[Node]) -> bool:
 
 
 def _find_losses(tensors: object, inputs: object) -> list[Tensor]:
-    """Return the roots of a backward pass if they are scalars and all ranks take part; else []."""
+    """Return the roots of a backward pass if all ranks take part; else []."""
     roots = list(tensors) if isinstance(tensors, (list, tuple)) else [tensors]
-    nodes = [root.grad_fn for root in roots if isinstance(root, Tensor) and root.numel() == 1]
+    nodes = [root.grad_fn for root in roots if isinstance(root, Tensor)]
     if not nodes or len(nodes) < len(roots) or None in nodes:
         return []
     if inputs is not None and not any(map(_is_shared, private.tree_leaves(inputs))):

@@ -429,6 +429,13 @@ def native_batch_norm():
     epoch(lambda x: torch.native_batch_norm(model(x), *options)[0], optimizer, loader)
 
 
+def backward_of_a_vector():
+    model, _, loader = shared(SHARE, mlp())
+    for x, _ in loader:
+        outputs = model(x)
+        outputs.backward(torch.ones_like(outputs))
+
+
 def cached_uneven_batches():
     model, optimizer, loader = shared(like_horovod(), mlp(), batches(7))
     epoch(model, optimizer, list(loader))
@@ -446,6 +453,7 @@ def share_subsets(wrap):
         (unknown_optimizer, "AdamW"),
         (late_random_parameter, "broadcast_parameters"),
         (native_batch_norm, "synchronized=False"),
+        (backward_of_a_vector, "several elements"),
         (cached_uneven_batches, "cached"),
         (lambda: line_search_of_a_sum(SHARE, lambda model: model[0].bias.square().sum()), "LBFGS"),
         (lambda: share_subsets(lambda subset: subset), "Subset"),

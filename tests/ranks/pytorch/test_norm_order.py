@@ -16,6 +16,7 @@ from torch import nn  # noqa: E402
 from torch.nn.functional import batch_norm  # noqa: E402
 
 import mpidl.torch as hvd  # noqa: E402
+from mpidl.torch.batches.norm import synchronize_module  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
 
@@ -120,3 +121,16 @@ def test_a_layer_cannot_use_its_own_weight_on_only_some_ranks(x):
     replaced = {"norms.0.weight": torch.rand(3)} if dist.rank() else {}
     with raises(CollectiveError, match="as a function"):
         torch.func.functional_call(module, replaced, (x, 0))
+
+
+def test_each_rank_may_assign_a_weight_from_outside(x):
+    torch.manual_seed(0)
+    module = Paths()
+    gains = torch.rand(dist.size(), 3) + 0.5
+    rows = hvd.allgather(x).requires_grad_()
+    normalized = batch_norm(module.first(rows), None, None, training=True)
+    (normalized * gains.repeat_interleave(len(x), 0)).sin().sum().backward()
+    synchronize_module(module)
+    module.norms[0].weight = nn.Parameter(gains[dist.rank()].clone())
+    module(local := x.clone().requires_grad_(), 0).sin().sum().backward()
+    torch.testing.assert_close(hvd.allgather(local.grad), rows.grad, atol=1e-4, rtol=1e-4)

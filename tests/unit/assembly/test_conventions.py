@@ -252,6 +252,7 @@ def test_saved_layers_give_their_own_probabilities(log):
             "train.per_rank_state",
         ),
         ("offset = 0", "self.center(z)", "train.per_rank_state"),
+        ("offset = 0", "z - z.detach().mean(0)", "train.per_rank_state"),
     ],
 )
 def test_a_module_that_would_train_otherwise_than_in_pytorch_stops(member, forward, setting):

@@ -1,7 +1,8 @@
-"""A save names the state that it drops and the data that it stores, and keeps no large array."""
+"""A load verifies the state that a save drops. A save names large data, and keeps no array."""
 
 import weakref
 from collections import deque
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -9,7 +10,7 @@ import pytest
 import mpidl
 from mpidl import nn
 from mpidl.assembly.handbuilt import disclosure
-from mpidl.errors import ConfigError
+from mpidl.errors import CheckpointError, ConfigError
 from tests.support.raising import raises
 
 
@@ -30,7 +31,7 @@ def build(layer):
 
 
 def save_twice(model, folder, capsys):
-    model.forward(np.ones((1, 2)))
+    model.forward(np.ones((1, 2), np.float32))
     for _ in range(2):
         mpidl.save_model(folder / "model.h5", model)
     return [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
@@ -40,12 +41,39 @@ def save_twice(model, folder, capsys):
     ("name", "value"),
     [("function", np.sin), ("basis", deque([1])), ("_mean", 3.0), ("_statistics", {"count": 2})],
 )
-def test_dropped_state_is_named_once(name, value, tmp_path, capsys):
+def test_dropped_state_stops_the_load_but_not_the_save(name, value, tmp_path, capsys, monkeypatch):
     model = build(layer := Custom())
     assert not save_twice(model, tmp_path, capsys)
+    mpidl.load_model(tmp_path / "model.h5", layers=[Custom])
     setattr(layer, name, value)
-    (warning,) = save_twice(model, tmp_path, capsys)
-    assert f"without {name};" in warning
+    assert not save_twice(model, tmp_path, capsys)
+    with raises(CheckpointError, match=name):
+        mpidl.load_model(tmp_path / "model.h5", layers=[Custom])
+    monkeypatch.setenv("MPIDL_ACCEPT_FILES", "1")
+    mpidl.load_model(tmp_path / "model.h5", layers=[Custom])
+
+
+class Scaled(nn.Identity):
+    def __init__(self, seed):
+        self._last = None
+        self.noise = np.random.default_rng(0)
+        self.table = SimpleNamespace(scale=np.random.default_rng(seed).random(2), name="a")
+
+    def forward(self, x, *, train):
+        self.noise.random()
+        self._last = x
+        return x * self.table.scale.astype(x.dtype), lambda dy: dy
+
+
+def test_an_object_must_be_rebuilt_with_equal_values(tmp_path, capsys):
+    (warning,) = save_twice(model := build(Scaled(3)), tmp_path, capsys)
+    assert "without _last," in warning
+    loaded = mpidl.load_model(tmp_path / "model.h5", layers=[Scaled])
+    x = np.ones((1, 2), np.float32)
+    np.testing.assert_allclose(loaded(x), model.forward(x)[0], 1e-6)
+    save_twice(build(Scaled(None)), tmp_path, capsys)
+    with raises(CheckpointError, match="table"):
+        mpidl.load_model(tmp_path / "model.h5", layers=[Scaled])
 
 
 @pytest.mark.parametrize("count", [3, 5])
@@ -74,14 +102,9 @@ def test_an_argument_may_contain_itself():
     assert repr(Custom(data)) == "Custom(...)"
 
 
-def test_unchanged_code_is_not_named_and_the_limit_of_arguments_is_exact(
-    tmp_path, capsys, monkeypatch
-):
-    model = build(layer := Custom(["abc", 1]))
-    layer._mean = [np, np.tanh]
-    layer.function = None
+def test_the_limit_of_arguments_is_exact(tmp_path, capsys, monkeypatch):
+    model = build(Custom(["abc", 1]))
     monkeypatch.setattr(disclosure, "LARGE_ARGUMENT", 3 + 8)
     assert not save_twice(model, tmp_path, capsys)
-    layer._mean.append(3)
     monkeypatch.setattr(disclosure, "LARGE_ARGUMENT", 10)
-    assert len(save_twice(model, tmp_path, capsys)) == 2
+    assert len(save_twice(model, tmp_path, capsys)) == 1

@@ -11,7 +11,13 @@ import pytest
 
 from mpidl.base.environment import TRIAL
 from mpidl.check.script import mirror
-from mpidl.check.script.jobs import JobRecords, ScriptCommand, ScriptTrial, find_caches
+from mpidl.check.script.jobs import (
+    JobRecords,
+    ScriptCommand,
+    ScriptTrial,
+    find_caches,
+    providing_caches,
+)
 from mpidl.check.script.records import TrialPlan, read_new_records
 
 ENTER = "from mpidl.check.script.startup import enter_trial; enter_trial()"
@@ -103,11 +109,30 @@ def test_a_new_account_may_create_the_parents_of_a_cache(tmp_path, monkeypatch, 
     (records := tmp_path / "records").mkdir()
     plan = TrialPlan(str(tmp_path / "mirror"), str(records), find_caches(), 1)
     source = f"{ENTER}\nimport os, sys\nfor name in sys.argv[1:]: os.makedirs(name)"
-    done = subprocess.run(
-        [sys.executable, "-c", source, settings / "matplotlib", settings / "other"],
+    with providing_caches():
+        done = subprocess.run(
+            [sys.executable, "-c", source, settings / "matplotlib/fonts", settings / "other"],
+            env=os.environ | {TRIAL.name: msgspec.json.encode(plan).decode()},
+        )
+    assert done.returncode == 1 and list(settings.iterdir()) == [settings / "matplotlib"]
+    assert set(tmp_path.iterdir()) == {records, settings}
+
+
+@pytest.mark.ci
+def test_the_kernel_blocks_other_programs_and_native_code(tmp_path, project):
+    probe = "from mpidl.base.files.confinement import confine_writes as c; exit(c([]))"
+    if not subprocess.run([sys.executable, "-c", probe]).returncode:
+        pytest.skip("the kernel has no Landlock")
+    before, root = contents(project), tmp_path / "mirror"
+    work = mirror.build_mirror(project, root)
+    plan = TrialPlan(str(root), str(root), [str(root)], 1)
+    shell = f"echo new > train.py; rm {project}/train.py; echo new > mine"
+    subprocess.run(
+        [sys.executable, "-c", f"{ENTER}; import os; os.system({shell!r})"],
+        cwd=work,
         env=os.environ | {TRIAL.name: msgspec.json.encode(plan).decode()},
     )
-    assert done.returncode == 1 and list(settings.iterdir()) == [settings / "matplotlib"]
+    assert contents(project) == before and (work / "mine").read_text() == "new\n"
 
 
 def test_checkpoints_of_a_family_are_hidden_only_in_the_mirror(tmp_path, project):

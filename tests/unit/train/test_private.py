@@ -84,6 +84,17 @@ def test_an_export_needs_consent_for_names_from_the_data(tmp_path: Path, capsys:
     assert main(["export", str(tmp_path / "run"), str(out), "--public-names"]) == 0
 
 
+def test_an_export_needs_consent_for_statistics_of_the_data(tmp_path: Path, capsys: Any) -> None:
+    table, data, run = tmp_path / "a.csv", str(tmp_path / "table"), str(tmp_path / "run")
+    table.write_text("height,mass\n" + "".join(f"{n / 7},{n / 3}\n" for n in range(200)))
+    assert main(["shard", str(table), "--label", "mass", "--out", data]) == 0
+    train(tmp_path / "run", data, **PRIVATE)
+    assert main(["export", run, str(tmp_path / "w.safetensors")]) == 0
+    assert main(["export", run, str(tmp_path / "w.c")]) == 1
+    assert "--public-names" in capsys.readouterr().err and not (tmp_path / "w.c").exists()
+    assert main(["export", run, str(tmp_path / "w.c"), "--public-names"]) == 0
+
+
 def test_weights_may_know_other_samples(tmp_path: Path, data: str) -> None:
     weights = str(tmp_path / "w.safetensors")
     train(tmp_path / "open", data)
