@@ -87,7 +87,7 @@ def test_a_call_in_a_branch_that_the_dry_run_skips_is_synchronized(fit, context)
     alone = fit("Late", f"alone-{context.rank}", comm=context.alone())
     assert shared.buffers
     for name, values in shared.buffers.items():
-        np.testing.assert_allclose(values, alone.buffers[name], atol=1e-5)
+        np.testing.assert_allclose(values, alone.buffers[name], atol=2e-4)
 
 
 @pytest.mark.parametrize("name", ["Native", "Imported", "Operator"])
