@@ -36,7 +36,7 @@ class NormReferences:
 
     def add(self, owner: object, value: object, *, is_training: bool) -> None:
         """Record a value that the code uses, as an attribute of `owner` unless that is None."""
-        is_wrapped = owner is torch and value is torch.batch_norm
+        is_wrapped = value is torch.batch_norm and owner is torch
         if is_wrapped or value is torch.nn.functional.batch_norm:
             self.may_train |= is_training
         elif value is torch_batch_norm:
@@ -72,7 +72,9 @@ def find_norm_references(module: torch.nn.Module) -> NormReferences:
 def _unwrap(member: object) -> object:
     if type(member) is partial:
         return member.func
-    return member.__func__ if type(member) in (staticmethod, classmethod) else member
+    if type(member) is staticmethod or type(member) is classmethod:
+        return member.__func__
+    return member
 
 
 def _read_function(function: FunctionType, references: NormReferences) -> Iterator[object]:

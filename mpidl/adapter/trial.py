@@ -183,6 +183,7 @@ class ModuleTrial:
         output: Shape of an output sample, channels last.
         unused: Trainable parameters that did not affect the outputs.
         has_batch_statistics: Whether the module normalized with statistics of the batch.
+        mixes_samples: Whether its predictions depend on the other samples, apart from batch norm.
         needs_autograd: Whether the module also differentiates in evaluation mode.
         draws_in_backward: Whether the backward pass used Python's `random`.
         kept: Elements that autograd keeps for a sample; for inference, those that a pass creates.
@@ -210,6 +211,7 @@ class ModuleTrial:
     effects: Effects
     evaluation_error: ConfigError | None
     is_repeatable: bool = True
+    mixes_samples: bool = False
     created: int = 0
     bounds: np.ndarray | None = None
     needs_scalars: bool = False
@@ -372,7 +374,26 @@ class TrialPasses:
             example=tensor_to_numpy(y.double()) if self._input.arguments.packer else None,
         )
         trial = self._measure(trial, y)
+        if not (evaluation_error or evaluation_norms.count):  # a batch norm is synchronized
+            trial = replace(trial, mixes_samples=self._mixes_samples())
         return replace(trial, created=0) if depends_on_batch else trial
+
+    def _mixes_samples(self) -> bool:
+        """Return whether a prediction changes with the other sample of its batch."""
+
+        def predict(neighbor: int) -> Any:
+            batch = self._input.make_batch(0, 2)
+            for array in batch.arrays.values() if isinstance(batch, FieldBatch) else [batch]:
+                array[1] = array[neighbor]
+            with self._device.seeded(0), torch.set_grad_enabled(self._needs_autograd):
+                return self._input.call_on(self._module.eval(), batch)[0].detach().clone()
+
+        tolerance = 5e-2 if "16" in self._input.settings.precision else 1e-3  # well above rounding
+        with suppress(Exception):
+            first = predict(0)
+            # A module with state differs even for an equal batch.
+            return not are_close(first, predict(1), tolerance) and are_close(first, predict(0))
+        return False
 
     def _first_evaluation(self) -> Any:
         """Run a pass in evaluation mode, with autograd only if it fails without."""

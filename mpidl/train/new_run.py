@@ -135,7 +135,7 @@ def _check_module(parts: Parts) -> None:
             remedy=f"set {PER_RANK_STATE} = true to accept that; or update this state from "
             "step.gather in a training_step",
         )
-    if module._blueprint.mixes_samples():
+    if module._trial.mixes_samples:
         raise ConfigError(
             f"the outputs for one sample depend on the other samples, so {passes} passes over "
             "parts of a batch give another result than one pass",

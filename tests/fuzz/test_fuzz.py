@@ -45,6 +45,7 @@ INSIDE = {
     "mpidl.inference.results.store": "metadata in an HDF5 file, compared with what is expected",
     "mpidl.inference.results.begun": "the same metadata, whose damage `store` then reports",
     "mpidl.launch.supervisor.request": "a note of the same job's supervisor, with types",
+    "mpidl.launch.originals": "a private file that the same job has written, with types",
     "mpidl.cli.submit_checks": "what its parent or child process has written, with types",
     "mpidl.security.identity.servers": "a certificate that the TLS handshake has verified",
     "mpidl.inference.results.journal": "checksummed entries of the same prediction, with types",

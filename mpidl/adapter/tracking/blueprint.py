@@ -13,7 +13,6 @@ import torch
 from msgspec import structs
 from torch.nn.parameter import is_lazy
 
-from mpidl.adapter.batch_norm import BatchNormCalls
 from mpidl.adapter.device import PROCESSORS
 from mpidl.adapter.evaluation_trial import EvaluationPasses
 from mpidl.adapter.memory import KEPT, KEPT_IF_SHARDED, keep_memory
@@ -25,7 +24,6 @@ from mpidl.adapter.state import stored_shape
 from mpidl.adapter.tensors import Arguments
 from mpidl.adapter.tracking.attributes import Attributes, Records, differing
 from mpidl.adapter.tracking.effects import (
-    are_close,
     find_aliased_parameters,
     overlapping_tensors,
     unstable_paths,
@@ -58,7 +56,6 @@ from mpidl.base.messages import list_names
 from mpidl.base.patches.private import finish_lazy_layer
 from mpidl.base.usercode.module_call import ModuleCall
 from mpidl.errors import ConfigError
-from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.module_interface import TrialRequest
 from mpidl.nn.specs import Shape
 
@@ -380,27 +377,6 @@ class ModuleBlueprint:
                 trainable = {id(p) for p in module.parameters() if p.requires_grad}
                 records = Attributes(module, trainable, None, module.parameters()).initial
         return records
-
-    def mixes_samples(self) -> bool:
-        """Return whether a prediction changes with the other samples of its batch."""
-        tried = next(iter(self.trials.values())).input
-        is_mixed = False
-        tolerance = 5e-2 if "16" in tried.settings.precision else 1e-3  # well above rounding
-        with self.disposable() as module, self._trying(module), suppress(Exception):
-
-            def predict(neighbor: int) -> torch.Tensor:
-                batch = tried.make_batch(0, 2)
-                for array in batch.arrays.values() if isinstance(batch, FieldBatch) else [batch]:
-                    array[1] = array[neighbor]
-                with self.device.seeded(0, exact=True), torch.no_grad():
-                    return tried.call_on(module.eval(), batch)[0].clone()
-
-            with BatchNormCalls() as norms:
-                first = predict(0)
-            # A batch norm is synchronized. A module with state differs even for an equal batch.
-            if not (norms.count or are_close(first, predict(1), tolerance)):
-                is_mixed = are_close(first, predict(0))
-        return is_mixed
 
     def _try_in_float32(self, shape: Shape, error: ConfigError) -> ModuleTrial:
         """Repeat the test passes in float32, after they failed with the module's own dtypes."""

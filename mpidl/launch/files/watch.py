@@ -47,7 +47,9 @@ _EVENTS = {
 }
 _SUFFIXES = (*access.CHECKPOINT_SUFFIXES, ".keras", ".pdparams", ".msgpack", ".joblib")
 # In their order, with the values of a plain `open(path, "wb")`
-_OPEN_ARGUMENTS = dict(file="", mode="wb", buffering=-1, encoding=None, errors=None, newline=None)  # noqa: C408
+_OPEN_ARGUMENTS = {"file": "", "mode": "wb", "buffering": -1} | dict.fromkeys(
+    ("encoding", "errors", "newline")
+)
 _LAUNCHER = "mpidl.launch.rank", "mpidl.launch.files", "mpidl.launch.verify", "mpidl.base.patches"
 
 

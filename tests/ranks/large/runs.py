@@ -15,6 +15,8 @@ def make_job(context, folder, name, options=None, **sections):
     job = Job(context, folder, model=model, **sections)
     if hasattr(getattr(models, name), "training_step"):
         del job.tree["task"], job.tree["data"]["mean"], job.tree["data"]["std"]
+    if name == "Adapted":  # it keeps the largest value of its rank
+        job.tree["train"]["per_rank_state"] = True
     return job
 
 
