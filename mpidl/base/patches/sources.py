@@ -8,9 +8,10 @@ import os
 from collections.abc import Mapping
 from importlib.machinery import SourceFileLoader
 from importlib.util import decode_source
-from multiprocessing import spawn
+from types import ModuleType
 from typing import Any
 
+from mpidl.base.patches.imports import after_import
 from mpidl.base.patches.replace import MODULE_CODE, OPEN_CODE, SPAWN_DATA
 
 
@@ -28,7 +29,6 @@ class SourceOverride:
         """Use the content for imports and for the main script, until the process ends."""
         get_code = MODULE_CODE.current()
         open_code = OPEN_CODE.current()
-        prepare = spawn.get_preparation_data
 
         def compile_module(loader: SourceFileLoader, name: str) -> Any:
             content = self._find(loader.path)
@@ -42,6 +42,11 @@ class SourceOverride:
 
         MODULE_CODE.replace_permanently(compile_module)
         OPEN_CODE.replace_permanently(open_script)
+        # Importing multiprocessing now would make it take the launcher for the main module.
+        after_import("multiprocessing.spawn", self._pass_to_children)
+
+    def _pass_to_children(self, spawn: ModuleType) -> None:
+        prepare = SPAWN_DATA.current()
         SPAWN_DATA.replace_permanently(lambda name: prepare(name) | {"mpidl_sources": self})
 
     def _find(self, path: str) -> bytes | None:
