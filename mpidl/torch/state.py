@@ -101,7 +101,7 @@ class State:
     are then left as they are.
 
     Each rank gets its own state back. If the number of ranks has changed, those that existed
-    before keep their random generators and variables. Other state is that of rank 0, and a warning
+    before keep their random generators and variables. Other state comes from rank 0, and a warning
     lists the losses.
 
     Checkpoints have checksums and are written atomically. The folder is locked at the first
