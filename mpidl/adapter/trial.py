@@ -127,13 +127,16 @@ class TrialInput:
 
     def call(self, module: Any, number: int = 0, samples: int = 0) -> Any:
         """Run the module on a batch of `make_batch`."""
+        return self.call_on(module, self.make_batch(number, samples or self.settings.samples))
+
+    def call_on(self, module: Any, batch: HostBatch) -> Any:
+        """Run the module on a batch."""
         settings, arguments = self.settings, self.arguments
-        samples = samples or settings.samples
-        inputs = arguments.tensors(self.make_batch(number, samples), getattr(torch, self.dtype))
+        inputs = arguments.tensors(batch, getattr(torch, self.dtype))
         has_ids = self.takes_ids or "int64" in arguments.dtypes.values()
         with (
             settings.device.autocast(settings.precision, is_sharded=settings.is_sharded),
-            _OtherRanks() if samples == 1 else nullcontext(),
+            _OtherRanks() if len(batch) == 1 else nullcontext(),
             _CheckedIds() if has_ids and settings.device.kind != "cpu" else nullcontext(),
         ):
             return arguments.call(module, move_batch(inputs, settings.device), is_trial=True)
@@ -180,6 +183,7 @@ class ModuleTrial:
         output: Shape of an output sample, channels last.
         unused: Trainable parameters that did not affect the outputs.
         has_batch_statistics: Whether the module normalized with statistics of the batch.
+        mixes_samples: Whether its predictions depend on the other samples, apart from batch norm.
         needs_autograd: Whether the module also differentiates in evaluation mode.
         draws_in_backward: Whether the backward pass used Python's `random`.
         kept: Elements that autograd keeps for a sample; for inference, those that a pass creates.
@@ -207,6 +211,7 @@ class ModuleTrial:
     effects: Effects
     evaluation_error: ConfigError | None
     is_repeatable: bool = True
+    mixes_samples: bool = False
     created: int = 0
     bounds: np.ndarray | None = None
     needs_scalars: bool = False
@@ -369,7 +374,26 @@ class TrialPasses:
             example=tensor_to_numpy(y.double()) if self._input.arguments.packer else None,
         )
         trial = self._measure(trial, y)
+        if not (evaluation_error or evaluation_norms.count):  # a batch norm is synchronized
+            trial = replace(trial, mixes_samples=self._mixes_samples())
         return replace(trial, created=0) if depends_on_batch else trial
+
+    def _mixes_samples(self) -> bool:
+        """Return whether a prediction changes with the other sample of its batch."""
+
+        def predict(neighbor: int) -> Any:
+            batch = self._input.make_batch(0, 2)
+            for array in batch.arrays.values() if isinstance(batch, FieldBatch) else [batch]:
+                array[1] = array[neighbor]
+            with self._device.seeded(0), torch.set_grad_enabled(self._needs_autograd):
+                return self._input.call_on(self._module.eval(), batch)[0].detach().clone()
+
+        tolerance = 5e-2 if "16" in self._input.settings.precision else 1e-3  # well above rounding
+        with suppress(Exception):
+            first = predict(0)
+            # A module with state differs even for an equal batch.
+            return not are_close(first, predict(1), tolerance) and are_close(first, predict(0))
+        return False
 
     def _first_evaluation(self) -> Any:
         """Run a pass in evaluation mode, with autograd only if it fails without."""
