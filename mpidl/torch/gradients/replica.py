@@ -70,8 +70,9 @@ class ReplicaExchange(BackwardExchange):
         path = f"module{index + 1}" if index else ""
         synchronize_module(module, path, synchronized=self.synchronized)
         if not self.synchronized:  # these buffers are meant to differ
-            local = {id(buffer) for layer in batch_norms(module) for buffer in layer.buffers()}
             buffers = self.tracked.buffers()
+            layers = [*batch_norms(module), *filter(_is_scripted_norm, module.modules())]
+            local = {id(buffer) for layer in layers for buffer in layer.buffers()}
             self._local_buffers.update(name for name in buffers if id(buffers[name]) in local)
 
     def attach(self, optimizer: Any) -> None:
@@ -280,6 +281,11 @@ def _after_step(optimizer: Any, *_: Any) -> None:
     # Not done before the step, whose hooks run twice if it calls the step of a base class.
     for exchange in _stepping.pop(id(optimizer), ()):
         exchange.record_update(optimizer)
+
+
+def _is_scripted_norm(layer: torch.nn.Module) -> bool:
+    """Return whether a layer is a batch norm in TorchScript, which keeps only its class's name."""
+    return isinstance(layer, torch.jit.ScriptModule) and "BatchNorm" in layer.original_name
 
 
 def _synchronized(closure: Any, optimizer: Any, exchanges: list[ReplicaExchange]) -> Any:
