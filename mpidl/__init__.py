@@ -29,6 +29,7 @@ The source code, in the order of a job (docs/architecture.md has a tour):
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -170,3 +171,7 @@ class _FallbackFinder:
 sys.meta_path.insert(0, _FirstFinder)  # type: ignore[arg-type]
 sys.meta_path.append(_FallbackFinder)  # type: ignore[arg-type]
 _reduce_path_lookups()
+if _compat := os.environ.get("MPIDL_COMPAT"):
+    from mpidl.migrations.compat_variable import exit_if_restoring as _exit_if_restoring
+
+    _exit_if_restoring(_compat)

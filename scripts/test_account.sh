@@ -5,7 +5,7 @@
 # ONLY=tests runs the whole core.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-SAMPLE=$(echo tests/{suite,unit/{test_*.py,cluster,doctor,files,scripts},jobs/manual,static})
+SAMPLE=$(echo tests/{suite,unit/{test_*.py,cluster,base/files,scripts},jobs/manual,static})
 
 fail() { echo "FAILED $*"; exit 1; }
 

@@ -73,7 +73,14 @@ def unpack(raw: Any, kind: Any) -> Any:
 def _reading() -> Iterator[None]:
     try:
         yield
-    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, struct.error) as error:
+    except (
+        msgspec.MsgspecError,
+        struct.error,
+        ValueError,
+        TypeError,
+        OverflowError,
+        RecursionError,
+    ) as error:
         raise CollectiveError(
             "a value received from another rank is malformed or does not have the expected type "
             f"({type(error).__name__})",

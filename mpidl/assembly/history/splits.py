@@ -134,7 +134,7 @@ def _list_ancestry(meta: Meta, checkpoint: Path) -> list[_Run]:
 
 def _find_leak(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> _Leak | None:
     """Return the strongest evidence against any of these datasets."""
-    leaks = []
+    leaks: list[_Leak] = []
     for folder in map(Path, held_out):
         with suppress(MpidlError, OSError):
             if not (meta.origins and (folder / NAME).is_file()):

@@ -115,6 +115,8 @@ def read_tiff(path: Path, file: BinaryIO | None = None) -> Raster:
         open_tiff = partial(tifffile.TiffFile, file or path, _multifile=False)
         try:
             with _strict_logging(), open_tiff() as tiff:
+                if tiff.pages.first.is_shaped and tiff.series[0].kind != "shaped":
+                    raise ValueError("its pages do not have the shape in its description")
                 return _decode(tiff, path)
         except ValueError:
             if file is not None:

@@ -37,7 +37,7 @@ def test_resume(terminal, commands):
 def test_second_job_is_rejected(terminal):
     inputs.prepare_run(terminal, epochs=100_000)
     first = terminal.start("SLURM_JOB_ID=4711 mpidl train run.toml")
-    first.wait_for(lambda: "epoch 1/" in first.output)
+    first.wait_for(lambda: " loss " in first.output)
     output = terminal.run("mpidl train run.toml --overwrite", status=1)
     assert has_line(output, "locked", "job 4711")
     assert first.popen.poll() is None

@@ -240,6 +240,7 @@ def test_in_lockstep_copies_are_synchronized_and_other_layers_are_rejected(reduc
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this PyTorch has no TorchScript")
 def test_scripted_batch_norm_is_rejected_unless_its_statistics_are_fixed(reduction):
     with raises(ConfigError, match="TorchScript"):
         synchronize_batch_norm(Net(torch.jit.script(nn.BatchNorm1d(3))), reduction)

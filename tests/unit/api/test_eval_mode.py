@@ -62,6 +62,7 @@ def test_attributes_may_hide_the_methods_of_a_submodule():
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this PyTorch has no TorchScript")
 @pytest.mark.parametrize("layer", [nn.Dropout(), nn.Dropout(0.0), nn.BatchNorm1d(3), nn.Tanh()])
 @pytest.mark.parametrize("conversion", ["script", "trace", "freeze"])
 def test_torchscript_is_kept_if_training_changes_its_output(layer, conversion):

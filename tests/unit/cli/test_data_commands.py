@@ -317,7 +317,9 @@ def test_words_that_would_be_numbered_otherwise(tmp_path: Path, mpidl: Run) -> N
     status, _, err = mpidl(*run, f"data.test={tmp_path}/test")
     assert status == 1 and re.search("0 .*'label'.*'dog'.*'cat'", err)
     assert mpidl(*run, f"data.test={tmp_path}/data")[0] == 0
-    status, _, err = mpidl("evaluate", tmp_path / "run", "--data", tmp_path / "test")
+    status, _, err = mpidl(
+        "evaluate", tmp_path / "run", "--data", tmp_path / "test", "--trust-held-out"
+    )
     assert status == 1 and re.search("0 .*'label'.*'dog'.*'cat'", err), (
         "the checkpoint knows the names"
     )

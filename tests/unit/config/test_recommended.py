@@ -1,5 +1,8 @@
 """Every run gets the recommended settings, and a resumed run keeps those of its checkpoint."""
 
+import os
+import subprocess
+import sys
 import tomllib
 from contextlib import closing
 from pathlib import Path
@@ -58,6 +61,15 @@ def test_fit_notes_the_argument_once_and_stores_it_nowhere(run, capsys):
     assert capsys.readouterr().err.count("defaults has no effect") == 1
     for name in ("run.toml", "config.json"):
         assert "defaults" not in Path("run", name).read_text()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("value", "status"), [("0.5.0", 1), ("0.4.0+0.6.0", 1), ("0.7.0", 0)])
+def test_a_variable_that_restored_behavior_is_refused(value, status):
+    name = "MPIDL_COMPAT"
+    command = [sys.executable, "-c", "import mpidl"]
+    result = subprocess.run(command, env=os.environ | {name: value}, capture_output=True, text=True)
+    assert result.returncode == status == (name in result.stderr) == ("CHANGELOG" in result.stderr)
 
 
 @pytest.mark.ci("False-None-False")

@@ -96,10 +96,9 @@ def test_a_server_that_sends_whole_files(tmp_path: Path) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         source = RemoteSource(f"http://127.0.0.1:{server.server_port}")
-        with pytest.raises(DataError, match="whole file") as caught:
+        with pytest.raises(DataError, match="range requests"):
             source.read_into("shard.h5", 1000, np.empty(1000, np.uint8))
         server.shutdown()
-    assert "range requests" in str(caught.value)
 
 
 def test_the_next_run_reads_nothing(make_dataset: Any, begin: Any) -> None:

@@ -49,6 +49,8 @@ def save_checkpoint(**options):
 @pytest.mark.core
 @pytest.mark.parametrize("is_zip", [True, False])
 def test_the_state_dict_is_found_within_a_checkpoint(is_zip):
+    if not is_zip and torch.__version__ >= "2.16":
+        pytest.skip("this PyTorch cannot read its legacy format safely")
     state = {"w": torch.ones(2)}
     other = {"w": torch.zeros(2)}
     optimizer = {"state": {0: other}, "param_groups": []}
