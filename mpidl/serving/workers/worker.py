@@ -280,15 +280,15 @@ class ServedModel:
         predictor = self.predictor
         self.outputs = choose_outputs(load.outputs, predictor)
         ids = predictor.inputs.ids
-        plan = predictor.spec.plan
-        is_double = plan is not None and plan.has_double(plan.columns.keys() - plan.label_columns)
-        real = "FP64" if is_double or predictor.config.train.precision == "float64" else "FP32"
+        features = predictor.spec.features
+        is_double = predictor.config.train.precision == "float64"
+        real = "FP64" if is_double or any(f.is_far_from_zero for f in features) else "FP32"
         datatypes = {"int64": "INT64", "bool": "BOOL"}
         inputs = tuple(
             TensorSpec(
                 f.name, "INT64" if ids else datatypes.get(f.dtype, real), f.shape, f.fill_values
             )
-            for f in predictor.spec.features
+            for f in features
         )
         walk = () if predictor.spec.apart else predictor.model.walk()
         columns = self._try_outputs(inputs, 1)

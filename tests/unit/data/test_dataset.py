@@ -73,6 +73,7 @@ def test_the_manifest_says_what_is_there(make_dataset: Any) -> None:
         assert (shard.sha256, shard.bytes) == (None, (folder / shard.file).stat().st_size)
 
 
+@pytest.mark.ci  # `make test` does not install them
 @pytest.mark.skipif(not shutil.which("h5ls"), reason="h5ls is not installed")
 def test_hdf5_tools_can_read_the_shards(make_dataset: Any) -> None:
     folder, _ = make_dataset(20, 2)

@@ -116,6 +116,19 @@ def test_rest_equals_predict(folder: Path, context: Any, expected: np.ndarray) -
     serve(folder / "models.toml", context, test)
 
 
+def test_a_narrow_array_is_not_rounded(tmp_path: Path, context: Any) -> None:
+    x = np.random.default_rng(0).normal(1e7, 0.1, (60, 1))
+    run = mpidl.fit(x, x[:, 0] > 1e7, model="mlp", epochs=3, output=tmp_path / "run", verbose=False)
+    (tmp_path / "models.toml").write_text('models.narrow.path = "run"\n')
+
+    async def test(served: Served) -> None:
+        sent = tensor("x", x[:6, 0].tolist(), "FP64", [6, 1])
+        _, response = await served.call("narrow/infer", {"inputs": [sent]})
+        np.testing.assert_allclose(probabilities(response), run.predict_proba(x[:6]), atol=1e-6)
+
+    serve(tmp_path / "models.toml", context, test)
+
+
 def test_a_narrow_column_is_not_rounded(tmp_path: Path, context: Any) -> None:
     times = np.random.default_rng(0).normal(1e7, 0.1, 60).tolist()
     train(tmp_path, "narrow", {"t": times})
