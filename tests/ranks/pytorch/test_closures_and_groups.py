@@ -144,13 +144,13 @@ def test_ghost_batch_norm_is_rejected(division, synchronized, logged):
 
 @pytest.mark.usefixtures("logged")
 def test_a_scripted_batch_norm_may_keep_the_statistics_of_its_rank():
-    plain = torch.nn.BatchNorm1d(2)
-    scripted = torch.jit.script(copy.deepcopy(plain))
+    scripted = torch.jit.script(torch.nn.BatchNorm1d(2))
+    mean = torch.zeros(2)
     net = torch.nn.Sequential(scripted, torch.nn.Linear(2, 1))
     sgd = torch.optim.SGD(net.parameters(), 0.1)
     loader = torch.utils.data.DataLoader(torch.arange(96.0).view(48, 2), batch_size=12)
     for x in hvd.use_all_ranks(net, sgd, loader, quiet=False, synchronized=False):
         net(x).square().mean().backward()
         sgd.step()
-        plain(x)
-    torch.testing.assert_close(list(scripted.buffers()), list(plain.buffers()))
+        mean = 0.9 * mean + 0.1 * x.mean(0)
+    torch.testing.assert_close(scripted.running_mean, mean)

@@ -220,7 +220,8 @@ def test_a_private_run_reveals_no_limit_even_if_a_file_has_them(rng):
     ranges = Path("run/ranges.bin").read_bytes()
     train(data={"feature": ["t"]}, privacy={"clip": 1.0, "noise": 1.0})
     Path("run/ranges.bin").write_bytes(ranges)
-    assert all(ROUNDED not in text and "[privacy]" in text for text in export_all())
+    texts = export_all(options="--public-names")
+    assert all(ROUNDED not in text and "[privacy]" in text for text in texts)
 
 
 def test_no_flipped_bit_changes_the_range(rng):
