@@ -122,7 +122,8 @@ def test_a_narrow_array_is_not_rounded(tmp_path: Path, context: Any) -> None:
     (tmp_path / "models.toml").write_text('models.narrow.path = "run"\n')
 
     async def test(served: Served) -> None:
-        sent = tensor("x", x[:6, 0].tolist(), "FP64", [6, 1])
+        name = (await served.call("narrow"))[1]["inputs"][0]["name"]
+        sent = tensor(name, x[:6, 0].tolist(), "FP64", [6, 1])
         _, response = await served.call("narrow/infer", {"inputs": [sent]})
         np.testing.assert_allclose(probabilities(response), run.predict_proba(x[:6]), atol=1e-6)
 
