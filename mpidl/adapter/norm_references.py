@@ -36,7 +36,7 @@ class NormReferences:
 
     def add(self, owner: object, value: object, *, is_training: bool) -> None:
         """Record a value that the code uses, as an attribute of `owner` unless that is None."""
-        is_wrapped = value is torch.batch_norm and owner is torch
+        is_wrapped = value is torch.batch_norm and (owner is torch or value is not torch_batch_norm)
         if is_wrapped or value is torch.nn.functional.batch_norm:
             self.may_train |= is_training
         elif value is torch_batch_norm:

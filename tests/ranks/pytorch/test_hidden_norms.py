@@ -15,7 +15,10 @@ pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2), pytest.mark.ci]
 
 CODE = """
 import torch
-from torch import batch_norm, nn
+from torch import nn
+
+# What `from torch import batch_norm` gives while no other test has a synchronized module
+from mpidl.base.patches.batch_norm import torch_batch_norm as batch_norm
 
 def standardize(x):
     return torch.nn.functional.batch_norm(x, None, None, training=True)

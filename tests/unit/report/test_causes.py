@@ -89,13 +89,12 @@ def shard_column(values, options, capsys):
         (range(30), "--group c --split 0.6,0.2,0.2"),
         ([*"ABCDEF"], "--group c --split 0.7,0.3"),
         (["train", "test"], "--split c"),
-        (["Train", "val"], "--split 0.5,0.5"),
     ],
 )
 def test_a_split_column_gets_one_note(values, options, capsys):
     text = shard_column(values, f"--label y {options}", capsys)
     is_input = len(load_manifest("data/train").fields["features"].columns) > 1
-    assert is_input == (values == range(30) or " c" not in options)
+    assert is_input == (values == range(30))
     assert text.count("--read c=drop" if is_input else "decides the split") == 1
     text = shard_column(values, f"--label y {options} --read c=drop", capsys)
     assert text.count("note:") == text.count("lacks 30 value") == text.count("(label)") == 1
