@@ -349,6 +349,8 @@ class PythonReplicas:
             return
         modules = modules_of(model).values()
         exempt = {name for module in modules for name in module.harmless}
+        # A counter falls behind if a short batch leaves its rank empty.
+        exempt |= {name for module in modules for name in module.list_counters()}
         checksums = self._checksums()
         first = context.bcast_object(checksums, dict[str, int])
         local = [name for name in checksums if checksums[name] != first.get(name, checksums[name])]

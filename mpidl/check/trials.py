@@ -190,7 +190,7 @@ class Trials:
         self._runs = 0
         self._recorded: dict[tuple[str, bool], list[RecordedStep]] = {}
         settings: dict[str, Any] = {
-            "checkpoint": {"mode": config.checkpoint.mode},
+            "checkpoint": {"mode": config.checkpoint.mode, "ignore": config.checkpoint.ignore},
             "fault": {},
             "train.trace": None,
             "train.validate_every": 0,

@@ -12,6 +12,7 @@ from tests.support.jobs.small_run import CONFIG, blobs, write
 pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 MODELS = Path(__file__).with_name("models.py")
 EXACT = dict.fromkeys(("ranks", "resume", "reload", "evaluation"), "passed")
+IGNORED = 'checkpoint.ignore=["calls"]'
 ONE_PASS = "train.micro_batches=1"
 
 
@@ -149,14 +150,15 @@ def test_unseeded_random_numbers(check):
 
 def test_state_that_is_not_saved(check):
     # In a short batch a rank may have no samples, and its counter would fall behind.
-    findings = check("model.fault=unsaved", ONE_PASS, "data.drop_last=true")
+    findings = check("model.fault=unsaved", IGNORED, ONE_PASS, "data.drop_last=true")
     assert statuses(findings) == EXACT | {"pytorch": "passed", "resume": "failed"}
     assert findings["resume"].difference.step == 3
 
 
 @pytest.mark.parametrize(("fault", "status"), [("jitter", "passed"), ("jitter+unsaved", "failed")])
 def test_nondeterministic_kernels_set_the_tolerance(check, fault, status):
-    findings = check(f"model.fault={fault}", ONE_PASS, "data.drop_last=true", "optim.name=adam")
+    settings = ONE_PASS, "data.drop_last=true", "optim.name=adam"
+    findings = check(f"model.fault={fault}", *settings, *[IGNORED] * ("unsaved" in fault))
     assert statuses(findings) == EXACT | {"pytorch": "passed", "resume": status}
 
 

@@ -105,7 +105,9 @@ def test_the_saved_model_is_the_one_that_was_evaluated(fit):
 
 
 def test_a_private_run_saves_no_attribute_that_depends_on_samples(fit, context, capfd):
-    fit("Net", "run", epochs=1, privacy={"clip": 1.0, "noise": 1.0, "delta": 0.01})
+    privacy = {"clip": 1.0, "noise": 1.0, "delta": 0.01}
+    accepted = {"train": {"per_rank_state": True}, "checkpoint": {"ignore": ["center"]}}
+    fit("Net", "run", epochs=1, privacy=privacy, **accepted)
     saved = last_checkpoint(Path("run"))
     assert not any("python" in name for name in (*saved.meta.own, *saved.meta.shared))
     assert ("passes" in capfd.readouterr().err) == context.is_root
