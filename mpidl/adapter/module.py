@@ -210,11 +210,6 @@ class TorchModule(Layer, PythonState):
             self.needs_collective = self._synchronized and has_norm
         return trial
 
-    def list_counters(self) -> list[str]:
-        """Return the names of the buffers that hold a single integer."""
-        buffers = self.module.named_buffers()
-        return [name for name, tensor in buffers if not (tensor.ndim or tensor.is_floating_point())]
-
     def describe_call(self) -> ModuleCall | None:
         if not self.requested_outputs:  # a custom step calls the module itself
             return None

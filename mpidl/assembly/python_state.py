@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Container, Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -27,6 +27,9 @@ from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import RunState
 from mpidl.sync.consistency import tensor_checksum
+
+if TYPE_CHECKING:
+    from mpidl.adapter.module import TorchModule
 
 
 class ConstantState:
@@ -350,7 +353,9 @@ class PythonReplicas:
         modules = modules_of(model).values()
         exempt = {name for module in modules for name in module.harmless}
         # A counter falls behind if a short batch leaves its rank empty.
-        exempt |= {name for module in modules for name in module.list_counters()}
+        for module in modules:
+            buffers = cast("TorchModule", module).module.named_buffers()
+            exempt |= {name for name, b in buffers if not (b.ndim or b.is_floating_point())}
         checksums = self._checksums()
         first = context.bcast_object(checksums, dict[str, int])
         local = [name for name in checksums if checksums[name] != first.get(name, checksums[name])]

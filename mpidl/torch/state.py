@@ -232,6 +232,11 @@ class State:
             note_resume(loop.steps)
             if self._context.is_root:
                 logger.notice(f"resuming from {self._folder} after step {loop.steps}")
+            if self._saved_loop.get("is_left"):  # such a record lacks "left_extent"
+                self._warn(
+                    "an earlier job has left state.loop with break, but its checkpoint does not "
+                    "record the range, so this job continues to train"
+                )
         else:
             self._require_untrained(items)
         self._loaders.begin_loop()

@@ -76,10 +76,6 @@ class PythonState(ABC):
         """Prepare for test passes, and return a function that restores the Python attributes."""
         return partial(self.import_state, self.export_state().data)
 
-    def list_counters(self) -> list[str]:
-        """Return the names of the buffers that hold a single integer."""
-        return []
-
     def describe_call(self) -> ModuleCall | None:
         """Return the results of the test passes for a checkpoint; None if it has run none."""
         return None
