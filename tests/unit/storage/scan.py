@@ -18,7 +18,7 @@ PLAIN = (
     *("config.json", "*.toml", "metrics.jsonl", "events.out.tfevents.*", "comparison.*", "*.py"),
     *("*.sig", "provenance.json", "*/audit/*", "*/flight/*", "*.lock", "*.sbatch", "*.sh"),
     *("saved.json", "restarts.json", "attempts.json", "limits.json", "*/config/mpidl/*"),
-    *("*/matplotlib/*", ".mpidl-run.json", "checkpoints.json"),
+    *("*/matplotlib/*", ".mpidl-run.json", ".mpidl-code", "checkpoints.json"),
 )
 
 

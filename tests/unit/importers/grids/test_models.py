@@ -277,7 +277,7 @@ def test_a_run_with_transposed_cubes_resumes_with_a_warning(monkeypatch, capfd):
     Path("net.py").write_text(source.replace("return x + 0", "return x[:, None] + 0"))
     command("index a.h5 --feature u --label v --axes sample,level,y,x --out data")
     with monkeypatch.context() as earlier:  # as in 0.8.0
-        earlier.setattr("mpidl.assembly.matching._returns_planes_first", lambda *_: False)
+        earlier.setattr("mpidl.assembly.matching._returns_planes_first", lambda *_, **__: False)
         before = train()["r2"]
     assert train(options="--resume --set train.epochs=2")["r2"] == pytest.approx(before)
     assert "start a new run" in capfd.readouterr().err
