@@ -160,7 +160,7 @@ def test_fit_holds_out_disjoint_splits(arguments, expected):
     run = mpidl.fit(*samples(100, 9), model=MODEL, epochs=1, verbose=False, **arguments)
     rows = {}
     data = load_config(run.path / "run.toml").data
-    assert (data.test == data.validation) == (not arguments or arguments == {"test": None})
+    assert (data.test is not None) == ("test" in expected)
     for split, folder in {"train": data.train, **data.held_out}.items():
         with mpidl.data.Reader(folder) as reader:
             rows[split] = {row.tobytes() for row in reader.read([(0, len(reader))])["features"]}
