@@ -264,7 +264,11 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   for (size_t i = first; i < stack->size(); i++)
     (*stack)[i] = mapped((*stack)[i], [&](const Tensor& t) {
       auto* alias = schema.arguments()[i - first].alias_info();
-      launch.uses(t, alias && alias->isWrite());
+      const bool is_written = alias && alias->isWrite();
+      launch.uses(t, is_written);
+      // CUDA's foreach kernels count their own changes, which the dispatcher does for others.
+      if (is_written && !name.rfind("_foreach", 0) && !t.is_inference())
+        t.unsafeGetTensorImpl()->bump_version();
       return t.is_cuda() ? pairs.emplace_back(t, on_host(t)).second : t;
     });
   {

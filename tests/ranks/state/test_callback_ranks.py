@@ -36,6 +36,7 @@ def train(context: Any, folder: Path, *callbacks: Any, output: str = "run", **se
         "model": {"name": "mlp", "hidden": [4]},
         "train": {"epochs": 3, "global_batch": 8, "output": str(folder / output)},
     }
+    tree["train"]["micro_batches"] = 4  # for the same bits on any number of ranks
     config = build_config(tree | sections, "test")
     trainer = Trainer(config, context, observers=[], callbacks=callbacks)
     try:

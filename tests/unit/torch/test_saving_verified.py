@@ -236,7 +236,9 @@ def test_an_onnx_model_has_all_state_of_the_module(name, capfd):
     np.testing.assert_allclose(
         session.run(["raw"], {"x": X.numpy()})[0], predict(module), atol=1e-5
     )
-    assert main(["export", "saved", "weights.safetensors", "--names", "module"]) == 0
+    assert main(["export", "saved", "weights.safetensors", "--names", "module"]) == (
+        name == "state"
+    )
     assert ("_extra_state" in capfd.readouterr().err) == (name == "state")
 
 
