@@ -42,8 +42,10 @@ except SystemExit:
     vars(stops).update(vars(Stops()))
 state, actual = train("parts")
 assert torch.equal(actual, expected)
+bad = State("bad", value=0)
+bad.value = object() if dist.get_rank() else 0
 with pytest.raises(CheckpointError):
-    State("bad", value=object() if dist.get_rank() else 0).commit()
+    bad.commit()
 unfinished = State("left", weight=actual).loop(range(9), every_steps=1)
 next(unfinished)
 next(unfinished)
