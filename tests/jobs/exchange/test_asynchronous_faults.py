@@ -17,7 +17,7 @@ from mpidl.cli.main import main
 from mpidl.train.step.asynchronous import AsynchronousEpoch
 take_steps = AsynchronousEpoch._take_steps
 def interrupted(self, *args):
-    if self.position.step:
+    if self.position.step >= 21:
         if sys.argv[1] == "SIGSTOP":
             shorten_watchdog(3)
             time.sleep(1)  # the barrier's last messages leave this host

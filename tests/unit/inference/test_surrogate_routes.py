@@ -92,8 +92,10 @@ def check_predict(surrogate):
 
 
 def check_server(surrogate, context):
-    x = {name: values[:8] for name, values in surrogate.cast(surrogate.dtype).items()}
-    datatype = surrogate.dtype.replace("float", "FP")
+    has_offset = any(field.is_far_from_zero for field in surrogate.task.spec.features)
+    dtype = "float64" if has_offset else surrogate.dtype
+    x = {name: values[:8] for name, values in surrogate.cast(dtype).items()}
+    datatype = dtype.replace("float", "FP")
     inputs = []
     for name, values in x.items():
         data = np.where(np.isnan(values), None, values).ravel().tolist()
