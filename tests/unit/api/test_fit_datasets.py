@@ -108,7 +108,8 @@ def test_a_custom_step_takes_anything_with_an_index(x, data, mean):
 def test_a_module_with_a_step_keeps_its_weights_and_learns_from_new_data():
     module = Pool()
     options = {"verbose": False, "batch_size": 8, "optim": {"lr": 1e-30}}
-    run = mpidl.fit(Noisy(), model=module, test=Noisy(5), validation=0.25, **options)
+    data = {"trust_held_out": True}
+    run = mpidl.fit(Noisy(), model=module, test=Noisy(5), validation=0.25, data=data, **options)
     assert weights(run)[0] == module.head.weight[0, 0].item()
     assert weights(run.fit(Noisy(12), **options))[0] == module.head.weight[0, 0].item()
 
@@ -116,7 +117,8 @@ def test_a_module_with_a_step_keeps_its_weights_and_learns_from_new_data():
 @pytest.mark.slow
 def test_the_code_of_a_dataset_is_scanned_and_can_be_continued():
     name = f"{FILE}:Images"
-    run = mpidl.fit(name, validation=name, data={"validation_args": {"size": 5}}, epochs=1, **FAST)
+    data = {"validation_args": {"size": 5}, "trust_held_out": True}
+    run = mpidl.fit(name, validation=name, data=data, epochs=1, **FAST)
     assert len(mpidl.load(run.path).fit(epochs=1, verbose=False).metrics["accuracy"]) == 2
 
 
