@@ -27,7 +27,7 @@ def test_an_lstm_learns_series_on_one_and_two_ranks(tmp_path: Path, run: str) ->
     for ranks in (1, 2):
         folder = f"{tmp_path}/run{ranks}"
         settings = ("--set", f"train.output={folder}", "--set", f"data.test={tmp_path}/test")
-        job = mpidl(ranks, "train", run, "--json", *settings)
+        job = mpidl(ranks, "train", run, "--json", *settings, "--set", "train.micro_batches=4")
         assert job.status == 0, job.err
         assert job.result["accuracy"] > 0.9 and job.result["evaluated_on"] == "test"
         losses.append(job.result["loss"])
