@@ -152,7 +152,7 @@ def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None
     """Equal bits on other rank counts, also after a resume; what differs is said."""
     write_key(run_folder / "ada.pem", new_ec())
     key, trusted = str(run_folder / "ada.pem"), ["--trusted", str(run_folder / "ada.pub")]
-    half = ["--set", "train.max_steps=10"]
+    half = ["--set", "train.max_steps=10", "--set", "train.micro_batches=4"]
     assert mpidl(2, "train", str(run_folder / "run.toml"), *half).status == 0
     longer = ["--resume", "--set", "train.max_steps=25"]
     assert main(["train", str(run_folder / "run.toml"), *longer]) == 0
