@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+from functools import partial
 
 import numpy as np
 import pytest
@@ -85,7 +86,9 @@ def test_seeded_faults(first, keys):
 @pytest.mark.parametrize("first", [100, 105, DIRECT + 100, DIRECT + 105])
 def test_faults_on_two_hosts_with_nfs(first, keys):
     with Hosts(keys.parent) as hosts:
-        disturb(range(first, first + 5), keys, hosts.run, fewest=2)
+        # If one rank is killed while another aborts, Open MPI 5.0's mpirun may outlive them all.
+        launch = partial(hosts.run, MPIEXEC_TIMEOUT="90")
+        disturb(range(first, first + 5), keys, launch, fewest=2)
 
 
 @pytest.mark.slow
