@@ -27,8 +27,9 @@ def end(folder: Path) -> ckpt.Checkpoint:
 def test_a_run_goes_on_over_other_meshes_with_the_same_bits(run_folder: Path) -> None:
     """Two stages; then two replicas of two stages, one rank, and ZeRO over replicas of stages."""
     straight, output = run_folder / "straight", run_folder / "run"
-    assert train(run_folder, 1, f"train.output={straight}").status == 0
-    first = train(run_folder, 2, "parallel.pipeline=2", "train.max_steps=15")
+    parts = "train.micro_batches=4"
+    assert train(run_folder, 1, parts, f"train.output={straight}").status == 0
+    first = train(run_folder, 2, parts, "parallel.pipeline=2", "train.max_steps=15")
     assert first.status == 0 and "2 (pipeline)" in first.err, first.err
     for ranks, stages, steps in (4, 2, 42), (1, 1, 63):
         settings = f"parallel.pipeline={stages}", f"train.max_steps={steps}"

@@ -167,7 +167,8 @@ def test_a_module_that_cannot_be_probed(name, message, fails):
     pytest.importorskip("torch")
     Path("net.py").write_text(MODULES)
     shard_arrays({"x": draw(3), "y": draw()}, 16)
-    assert train(model={"name": f"net.py:{name}", "fails": fails})[1].count(message) == fails
+    model = {"name": f"net.py:{name}", "fails": fails}
+    assert train(model=model, train={"micro_batches": 2})[1].count(message) == fails
 
 
 class Shifted(nn.Identity):
