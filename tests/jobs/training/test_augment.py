@@ -33,7 +33,7 @@ def test_rank_counts_and_resumed_runs_give_the_same_bits(run_folder: Path) -> No
         window = "data.window_bytes=20000"
         job = mpidl(
             ranks, "train", str(file), "--json", "--set", output, "--set", window,
-            "--set", "train.epochs=2", *args,
+            "--set", "train.epochs=2", "--set", "train.micro_batches=4", *args,
         )  # fmt: skip
         assert job.status == 0, job.err
 

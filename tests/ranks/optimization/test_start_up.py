@@ -48,19 +48,17 @@ def test_an_unset_value_stays_unset():
     assert build_config(explicit.to_tree(), "test").train.sets_micro_batches
 
 
-@pytest.mark.ci("counter-1-Step")
+@pytest.mark.ci("counter-Step")
 @pytest.mark.parametrize("module", ["Net", "Step"])
-@pytest.mark.parametrize(
-    ("kind", "count"), [("plain", 4), ("record", 4), ("norm", 1), ("spectral", 1), ("counter", 1)]
-)
+@pytest.mark.parametrize("kind", ["plain", "record", "norm", "spectral", "counter"])
 @pytest.mark.host_only
-def test_default_equals_the_explicit_value(context, shared_path, module, kind, count):
+def test_default_equals_the_explicit_value(context, shared_path, module, kind):
     job = make_job(context, shared_path, module, kind=kind)
     last = job.train(steps=3)
-    assert job.trainer.config.train.micro_batches == count
+    assert job.trainer.config.train.micro_batches == 1
     stored = json.loads((shared_path / "run" / "config.json").read_text())
-    assert stored["train"]["micro_batches"] == count
-    explicit = make_job(context, shared_path, module, count, kind=kind)
+    assert stored["train"]["micro_batches"] == 1
+    explicit = make_job(context, shared_path, module, 1, kind=kind)
     assert_same_bits(last, explicit.train("explicit", steps=3))
 
 
@@ -122,7 +120,7 @@ def test_last_batch_of_one_sample_fails_before_training(
 @pytest.mark.parametrize("module", ["Net", "Step"])
 def test_trials_leave_no_trace(context, shared_path, monkeypatch, module, sync):
     job = make_job(context, shared_path, module, kind="restless")
-    job.tree["sync"] = sync
+    job.tree |= {"sync": sync, "checkpoint": {"ignore": ["shifts"]}}
     tried = job.train()
     monkeypatch.setattr("mpidl.train.trial_batches._can_try", lambda parts: False)
     assert_same_bits(tried, job.train("untried"))
