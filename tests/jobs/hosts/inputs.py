@@ -17,6 +17,7 @@ hidden = [101, 67]
 [train]
 epochs = 2
 global_batch = 64
+micro_batches = 4  # for the same bits on 1, 2 and 4 ranks
 log_every = 1
 output = "run"
 """

@@ -1,6 +1,7 @@
 """`State` restores DDP and FSDP2 modules with their optimizers on another number of ranks."""
 
 from functools import partial
+from importlib import import_module
 
 import pytest
 
@@ -66,10 +67,12 @@ WRAPPERS = {
 def test_a_run_continues_on_2_3_1_and_2_ranks(world, context, tmp_path, monkeypatch, name):
     folders = [tmp_path]
     c10d.broadcast_object_list(folders, 0)
+    loaders = import_module("mpidl.torch.batches.resumable")
 
     def run(ranks, folder, until):
         group = c10d.new_group(list(range(ranks)), backend="gloo")
         monkeypatch.setattr(hvd.State, "_context", context.select(int(context.rank < ranks)))
+        monkeypatch.setattr(loaders, "_rank_and_size", lambda: [context.rank, ranks])
         if context.rank < ranks:
             return train(WRAPPERS[name], group, folders[0] / folder, until)
         return None
