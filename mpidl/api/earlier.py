@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Container
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
@@ -16,7 +15,6 @@ from mpidl.api.inputs.storing import SampleStorage
 from mpidl.api.inputs.tuning import TuningReader
 from mpidl.api.saved import look_at
 from mpidl.api.settings import Tree, drop_checksums, merge_settings
-from mpidl.assembly.history.splits import find_seen
 from mpidl.base.files.decoding import decode_tree
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.settings import reject_hand_built
@@ -39,7 +37,6 @@ class Earlier:
             reject_hand_built(meta, self._file)
             self.spec = decode_tree(meta.inputs, InputSpec)
             self._settings = look_at(self._file).settings
-            self._find_seen = partial(find_seen, meta, self._file)
 
     def adapt(
         self,
@@ -67,8 +64,7 @@ class Earlier:
         )
         kept = [(f.name, f.mean, f.std) for f in (*spec.features, *spec.target.fields)]
         purpose = f"{kept!r} with its plan"  # must not change: it names folders
-        storage = replace(storage, amend=reader.amend, purpose=purpose, find_seen=self._find_seen)
-        return wish, storage
+        return wish, replace(storage, amend=reader.amend, purpose=purpose, weights=self._file)
 
     def settings(self, given: Tree, fields: Container[str]) -> Tree:
         """Return the settings of the earlier run, overridden by `given`.

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.api.inputs.labels import LABEL, Coding
 from mpidl.api.inputs.samples import Known, Pair, SampleOptions, read_samples
@@ -181,13 +180,13 @@ class SampleStorage:
         folder: Parent folder of the datasets.
         amend: Function that modifies each manifest before it is written.
         purpose: Extra text in the folder's hash, to distinguish variants of the same samples.
-        find_seen: Function that marks the samples of a dataset on which the model was trained.
+        weights: The checkpoint from which the run starts, whose training samples are not scored.
     """
 
     folder: Path
     amend: Callable[[Manifest], Manifest] = lambda manifest: manifest
     purpose: str = ""
-    find_seen: Callable[[Path], NDArray[np.bool_]] | None = None
+    weights: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -289,9 +288,12 @@ def _drop_seen(
     apart: bool,
 ) -> Path | None:
     """Return a held-out dataset without the samples that the model has seen. Collective."""
-    if storage.find_seen is None:
+    if storage.weights is None:
         return stored
-    seen = context.on_root(partial(storage.find_seen, stored), "comparing the splits", np.ndarray)
+    from mpidl.assembly.history.splits import find_seen
+
+    compare = partial(find_seen, storage.weights, stored)
+    seen = context.on_root(compare, "comparing the splits", np.ndarray)
     if not seen.any():
         return stored
     notes.append(

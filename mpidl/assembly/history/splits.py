@@ -95,9 +95,13 @@ def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
     leak.warn()
 
 
-def find_seen(meta: Meta, checkpoint: Path, folder: Path) -> NDArray[np.bool_]:
+def find_seen(checkpoint: Path, folder: Path) -> NDArray[np.bool_]:
     """Return for each sample of a dataset whether a checkpoint was trained on it."""
     seen = np.zeros(load_manifest(folder).samples, bool)
+    if not checkpoint.is_file():  # a resumed run does not need its initial weights
+        return seen
+    with open_checkpoint(checkpoint) as file:
+        meta = read_meta(file, checkpoint)
     for run in _list_ancestry(meta, checkpoint):
         for training in map(Path, _list_training(run.data)):
             if not _adds_encryption(training, folder) and estimate_copies(training, folder):

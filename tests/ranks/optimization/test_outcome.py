@@ -72,7 +72,8 @@ def test_a_failure_on_the_last_rank_gives_one_note(context, broken, monkeypatch)
 def test_fitted_transforms_do_not_depend_on_the_ranks(context, strategy):
     data = {"robust": True, "ramps": 4, "validation": "data/tiny"}
     settings = {"data": data, "task": {"linear_path": True}}
-    alone, _ = train(context=context.alone(), train={"output": f"alone{context.rank}"}, **settings)
+    own = {"output": f"alone{context.rank}", "micro_batches": 2}
+    alone, _ = train(context=context.alone(), train=own, **settings)
     together, _ = train(sync={"strategy": strategy}, **settings)
     ours, theirs = (read_checkpoint(Path(run.checkpoint)) for run in (together, alone))
     assert ours.meta.inputs["transforms"] == theirs.meta.inputs["transforms"]

@@ -33,7 +33,7 @@ def test_the_final_model_is_the_best_until_the_run_resumes(context, shared_path)
 @pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
-    ("first", "second", "passes"), [(0, 0, 1), (4, 0, 2), (0, 4, 1), (0, 7, 3)]
+    ("first", "second", "passes"), [(0, 0, 1), (4, 0, 2), (0, 4, 2), (0, 7, 3)]
 )
 def test_a_resumed_run_keeps_its_split_unless_the_count_changes(
     context, shared_path, first, second, passes

@@ -123,6 +123,15 @@ def test_a_resume_may_find_the_best_checkpoint_of_another_model():
     assert result.steps == 16
 
 
+def test_fit_from_weights_scores_only_unseen_samples():
+    x, y = np.load("all.npz").values()
+    model = {"name": "mlp", "hidden": [8], "weights": "run"}
+    run = mpidl.fit(x, y, model=model, epochs=1, test=0.5, verbose=False)
+    with mpidl.Reader("data/train") as seen, mpidl.Reader(run.settings["data"]["test"]) as scored:
+        rows = [{*next(iter(r.read([(0, len(r))]).values()))[:, 0]} for r in (seen, scored)]
+    assert len(rows[1]) > 10 and not rows[0] & rows[1]
+
+
 def test_run_fit_rejects_a_given_test_set_that_it_has_seen():
     x, y = np.load("all.npz").values()
     run = mpidl.fit(x, y, model="mlp", epochs=1, verbose=False)
