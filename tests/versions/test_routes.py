@@ -86,6 +86,7 @@ def test_check(loss, status, context, folder):
         "loss": {"name": f"{models.__file__}:{loss}"},
         "train": {"global_batch": 12, "output": str(folder / "run")},
     }
+    tree["train"] |= {"micro_batches": 4, "loss_per_micro_batch": True}
     report = check_job(build_config(tree, "test"), context)
     statuses = {row.name: row.finding.status for row in report.rows}
     others = dict.fromkeys(("ranks", "resume", "reload", "evaluation"), "passed")

@@ -180,6 +180,7 @@ def test_module_that_cannot_be_restored_is_constructed_again(
     context, shared_path, constructions, use
 ):
     job = make_job(context, shared_path, "Lora", train={"epochs": 1}, dtype="float32", use=use)
+    job.tree["checkpoint"] = {"ignore": ["factors"] * (use == "iterator")}
     assert_same(train_conservatively(job, "former"), job.train())
 
 
