@@ -28,7 +28,8 @@ class ModuleUndo:
         """Reset the attributes and buffers. Return False if a difference may remain."""
         attributes = self._attributes
         self._module.zero_grad()
-        if any(attributes.untracked()) or self._describe() != self._structure:
+        is_lost = any(attributes.untracked()) or any(attributes.advanced_iterators())
+        if is_lost or self._describe() != self._structure:
             return False
         try:
             attributes.restore((), self._stored())

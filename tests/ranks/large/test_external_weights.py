@@ -175,6 +175,7 @@ def test_large_module_is_constructed_once(context, shared_path, constructions, n
     assert constructions() == 1
 
 
+@pytest.mark.ci("iterator")
 @pytest.mark.parametrize("use", ["hook", "iterator"])
 def test_module_that_cannot_be_restored_is_constructed_again(
     context, shared_path, constructions, use
