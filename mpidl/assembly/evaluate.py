@@ -27,7 +27,7 @@ from mpidl.data.schema.missing import find_missing, mask_name
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, is_out_of_memory
-from mpidl.models.summary import summarize
+from mpidl.models.summary import sum_rows, summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime
 from mpidl.nn.layers.tiled import Tiled
@@ -44,6 +44,8 @@ from mpidl.task.device import score_outputs
 from mpidl.task.metrics import Sums
 
 EVALUATION = -1  # in place of the step, in the key of random numbers
+# Limits of `efficient_pass_size`: such a pass takes a few milliseconds on one core.
+SHORT_PASS_SAMPLES, SHORT_PASS_BYTES, SHORT_PASS_FLOPS = 8192, 16 << 20, 1 << 30
 TermSums = Mapping[str, tuple[float, float]]  # the sum and the count of each term
 OnBatch = Callable[[int, Scored], None]  # receives the index of a batch's first sample
 
@@ -187,6 +189,35 @@ def pass_size(model: Model, through: Forward) -> int:
     return min(most, size * getattr(through, "pieces", 1))
 
 
+def efficient_pass_size(model: Model, through: Forward, loss: Loss | None = None) -> int:
+    """Return the batch size, a power of two, from which the Python around a pass costs little.
+
+    For a small model it exceeds `pass_size`. It is 1 unless the layers and the loss are built in
+    and on one rank: only then is a sample known not to depend on the rest of its batch.
+    """
+    if loss is not None and not type(loss).__module__.startswith("mpidl.nn.losses."):
+        return 1
+    if not model._has_local_passes or isinstance(through, Tiled) or hasattr(through, "division"):
+        return 1
+    totals = sum_rows(list(summarize(model)))
+    outputs = math.prod(through.output_shape)
+    calls = -(-outputs // max(math.prod(model.output_shape), 1))  # the frames of a rollout
+    sample = 8 * (math.prod(model.input_shape) + outputs) + calls * totals.activation_bytes
+    fitting = min(SHORT_PASS_BYTES / max(sample, 1), SHORT_PASS_FLOPS / (calls * totals.flops + 1))
+    return 1 << int(math.log2(max(min(fitting, SHORT_PASS_SAMPLES), 1)))
+
+
+def choose_batch_limits(
+    model: Model, through: Forward, loss: Loss, context: Context
+) -> tuple[int, int]:
+    """Return the largest and the efficient batch size of an evaluation. Collective."""
+    efficient = efficient_pass_size(model, through, loss)
+    # Ranks with different layers or devices must agree on the batch size.
+    division = getattr(through, "division", None)  # of a DividedForward
+    among = context if division is None else division.context
+    return smallest(among.comm, max(pass_size(model, through), efficient)), efficient
+
+
 @contextmanager
 def preserving_key(runtime: Runtime) -> Iterator[None]:
     """Restore the RNG key on exit, because evaluation and inference overwrite it."""
@@ -299,10 +330,8 @@ def evaluate(
     through = through or task.through_samples(model)
     loss = task.loss_of_evaluation(loss)
     loss = loss if rows is None else rows.samples.divide_loss(loss)
-    # Ranks with different layers or devices must agree on the batch size.
-    division = getattr(through, "division", None)  # of a DividedForward
-    among = context if division is None else division.context
-    batch = smallest(among.comm, pass_size(model, through))
+    batch, efficient = choose_batch_limits(model, through, loss, context)
+    cut = partial(contiguous_batches, len(data), batch=batch, efficient=efficient)
     sums = np.zeros(task.sums)
     lenient = not isinstance(loss, RegressionLoss) or loss.leaves_out
     samples: CheckedSamples = (
@@ -311,7 +340,7 @@ def evaluate(
         else data
     )
     is_lockstep = model.parameters.gathers_in_passes or model.always_collective
-    may_split = bool(model.ops.memory) and division is None and not is_lockstep
+    may_split = bool(model.ops.memory) and not hasattr(through, "division") and not is_lockstep
     passes = _EvaluationPasses(model, through, loss, inputs, batch, may_split, on_batch)
     if isinstance(data, Reader) and data._varies:
         if is_lockstep and context.size > 1:
@@ -323,14 +352,14 @@ def evaluate(
     serving = model.parameters.storage.serving("evaluating")
     loss.runtime = model.runtime
     with context.fail_together("evaluating"), serving, preserving_key(model.runtime):
-        pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
+        pieces = list(cut(context.rank, context.size))
         if only is not None:
-            pieces = [list(contiguous_batches(len(samples), 0, 1, batch))[only]]
+            pieces = [list(cut(0, 1))[only]]
         for piece, arrays in zip(pieces, read_pieces(samples, pieces), strict=True):
             passes.add(sums, arrays, *piece)
         if is_lockstep:
             # The passes contain collectives, so ranks with fewer batches run dummy passes.
-            every = sum(1 for _ in contiguous_batches(len(samples), 0, 1, batch))
+            every = sum(1 for _ in cut(0, 1))
             most = math.ceil(every / context.size)
             for _ in range(most - len(pieces)):
                 through.forward(inputs.features(samples.read(0, 1)))

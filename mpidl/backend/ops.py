@@ -121,7 +121,8 @@ class Ops(
         records: Whether the method `record` really records kernel calls, so that they can be
             replayed faster.
         pools: Whether freed memory is reused immediately, in stream order.
-        pass_samples: Maximum batch size of an inference-only forward pass.
+        pass_samples: Maximum batch size of an inference-only forward pass, except for small
+            built-in models.
         pass_bytes: Maximum total size in bytes of the inputs, activations and outputs of an
             inference-only forward pass.
     """

@@ -188,7 +188,9 @@ class BaselineScorer:
         size = sum(math.prod(field.shape) for field in spec.features)
         size += logits * sum(math.prod(field.shape) for field in spec.target.fields)
         batch = 1 if spec.tiles else max(1, BATCH_VALUES // size)
-        pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
+        efficient = batch // 8  # takes a few milliseconds
+        cut = contiguous_batches(len(samples), context.rank, context.size, batch, efficient)
+        pieces = list(cut)
         with self.noting_failure():
             pieces = pieces if self._terms else []
             most = 1 if spec.tiles else READ_VALUES // size

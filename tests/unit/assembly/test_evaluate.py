@@ -35,6 +35,12 @@ MEAN = (5.0, -1.0, 0.0)
 STD = (2.0, 1.0, 0.5)
 
 
+@pytest.fixture
+def small_batches(monkeypatch):
+    """Cut even the smallest model's data into several batches."""
+    monkeypatch.setattr("mpidl.assembly.evaluate.SHORT_PASS_SAMPLES", 1)
+
+
 def build_model(outputs, batch=64):
     ops = NumpyOps()
     ops.pass_samples = batch
@@ -85,7 +91,9 @@ class Samples:
 
 @pytest.mark.parametrize("draw", [draw_classes, draw_values])
 @pytest.mark.parametrize(("count", "size"), SIZES)
-def test_each_sample_counts_once(count, size, draw, tmp_path):
+@pytest.mark.parametrize("short_pass", [1, 32, 8192])
+def test_each_sample_counts_once(count, size, draw, short_pass, tmp_path, monkeypatch):
+    monkeypatch.setattr("mpidl.assembly.evaluate.SHORT_PASS_SAMPLES", short_pass)
     rng = np.random.default_rng(count)
     x = rng.normal(size=(count, 4)).astype("f4")
     y, make_task, make_loss, expected = draw(rng, x)
@@ -152,6 +160,7 @@ def test_missing_inputs_are_rejected_or_filled(tmp_path):
 
 @pytest.mark.parametrize("limit", [0, 1, 5])
 @pytest.mark.parametrize("kind", ["cpu", "gpu", "model-parallel", "lockstep"])
+@pytest.mark.usefixtures("small_batches")
 def test_only_an_independent_gpu_splits_large_batches(limit, kind, rng, context, monkeypatch):
     def forward(batch):
         assert len(batch)
@@ -181,6 +190,35 @@ def test_only_an_independent_gpu_splits_large_batches(limit, kind, rng, context,
     else:
         with pytest.raises(MpidlError, match="memory"):
             run()
+
+
+class CustomDense(Dense):
+    """A user's layer, whose outputs might depend on the rest of the batch."""
+
+
+class CustomLoss(CrossEntropy):
+    """A user's loss, which might depend on how the samples are batched."""
+
+
+@pytest.mark.parametrize(
+    ("layers", "make_loss", "largest"),
+    [
+        (lambda: [Dense(64), Dense(6)], CrossEntropy, 3000),
+        (lambda: [Dense(8192), Dense(6)], CrossEntropy, 256),  # 16 MiB of activations
+        (lambda: [Dense(1024), Dense(2048), Dense(6)], CrossEntropy, 128),  # 2**30 FLOPs
+        (lambda: [CustomDense(6)], CrossEntropy, 47),
+        (lambda: [Dense(6)], CustomLoss, 47),
+    ],
+)
+def test_only_cheap_built_in_passes_are_joined(layers, make_loss, largest, rng, context):
+    x, y = rng.normal(size=(3000, 4)).astype("f4"), rng.integers(0, 6, 3000)
+    model = Model(layers(), (4,), NumpyOps())
+    model.parameters.initialize(0)
+    counts = []
+    arguments = model, make_loss(model.ops), Inputs(classification(6, 2), model), Samples(x=x, y=y)
+    result = evaluate(*arguments, context, on_batch=lambda _, scored: counts.append(scored.count))
+    assert max(counts) == largest and sum(counts) == 3000
+    assert result.metrics["accuracy"] == np.mean(model.forward(x)[0].argmax(axis=1) == y)
 
 
 def test_a_pass_is_the_largest_that_fits(monkeypatch):

@@ -10,7 +10,7 @@ from mpidl.assembly.inputs import Inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import MpidlError
 from mpidl.nn import CrossEntropy, Dense, Model
-from tests.gpu.mock_cupy import memory
+from tests.gpu.mock_cupy import counters, memory
 from tests.gpu.mock_cupy.settings import configured
 from tests.support.tasks import classification
 
@@ -29,8 +29,8 @@ class Samples:
         return {name: array[low:high] for name, array in self._arrays.items()}
 
 
-def make_evaluation(ops, context):
-    model = Model([Dense(HIDDEN), Dense(5)], (4,), ops)
+def make_evaluation(ops, context, hidden=HIDDEN):
+    model = Model([Dense(hidden), Dense(5)], (4,), ops)
     model.parameters.initialize(0)
     model.forward(np.zeros((1, 4), np.float32))  # allocates the workspace of the matmuls
     arguments = model, CrossEntropy(ops), Inputs(classification(5, 2), model), Samples(), context
@@ -56,6 +56,16 @@ def test_a_batch_that_does_not_fit_is_split(gpu_ops, context, monkeypatch):
     assert sizes == [300, 150, 75, *[37] * 8, 4] and actual.details == expected.details
     assert actual.loss == pytest.approx(expected.loss) and actual.metrics == expected.metrics
     assert memory.default.used_bytes() <= before + (1 << 16)  # training gets its memory back
+
+
+@pytest.mark.skipif(os.environ.get("MPIDL_TEST_GPU") == "1", reason="counts on the mock GPU")
+def test_a_small_model_is_evaluated_in_one_pass(gpu_ops, context):
+    expected = make_evaluation(NumpyOps(), context, hidden=64)()
+    run = make_evaluation(gpu_ops, context, hidden=64)
+    with counters.counted() as counts:
+        actual = run()
+    assert counts.products == 2 and counts.waits.total() <= 6
+    assert actual.loss == pytest.approx(expected.loss) and actual.metrics == expected.metrics
 
 
 def test_other_errors_are_not_retried(gpu_ops, context, monkeypatch):
