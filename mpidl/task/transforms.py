@@ -15,6 +15,11 @@ from mpidl.data.schema.sequences import PackedArray
 from mpidl.nn.layers.skip_path import SkipArrays
 from mpidl.task.log_scale import FittedLog
 
+try:
+    from mpidl._kernels.chain import encode_rows as _encode_rows
+except ImportError:  # built without Python.h
+    _encode_rows = None
+
 TRANSFORM_KEYS = (
     *(("data", key) for key in ("robust", "ramps", "flag_missing", "forward_fill", "log")),
     *(("task", key) for key in ("predict_change", "linear_path")),
@@ -50,19 +55,40 @@ class TableEncoding(msgspec.Struct, frozen=True, dict=True):
     @cached_property  # read for every batch
     def column_arrays(self) -> tuple[NDArray[Any], ...]:
         """`center`, `scale` and `flagged` as arrays."""
-        return np.array(self.center), np.array(self.scale), np.array(self.flagged, np.int64)
+        center, scale = np.array(self.center, np.float64), np.array(self.scale, np.float64)
+        return center, scale, np.array(self.flagged, np.int64)
 
     @cached_property
     def ramp_arrays(self) -> tuple[NDArray[Any], ...]:
         """The columns, midpoints and slopes of `ramps`."""
-        columns, middles, slopes = np.reshape(self.ramps, (-1, 3)).T.copy()
+        columns, middles, slopes = np.array(self.ramps, np.float64).reshape(-1, 3).T.copy()
         return columns.astype(np.int64), middles, slopes
+
+    @cached_property
+    def _is_consistent(self) -> bool:
+        """Whether the stored sizes and column numbers agree, which the C kernel does not check."""
+        columns = {*self.flagged, *(ramp[0] for ramp in self.ramps)}
+        return len(self.scale) == len(self.center) and columns <= set(range(len(self.center)))
+
+    def _can_use_kernel(
+        self, rows: NDArray[Any], is_missing: NDArray[np.bool_], dtype: np.dtype[Any]
+    ) -> bool:
+        has_shapes = rows.shape == is_missing.shape == (len(rows), len(self.center))
+        has_dtype = dtype in (np.float32, np.float64)
+        return _encode_rows is not None and has_shapes and has_dtype and self._is_consistent
 
     def encode(
         self, rows: NDArray[Any], is_missing: NDArray[np.bool_], dtype: DTypeLike = np.float32
     ) -> NDArray[np.floating]:
         """Return the model's inputs (n, width) for stored values (n, columns)."""
         center, scale, flagged = self.column_arrays
+        if self._can_use_kernel(rows, is_missing, np.dtype(dtype)):
+            encoded = np.empty((len(rows), self.width), dtype)
+            values = np.require(rows, np.float64, "CA")
+            gaps = np.ascontiguousarray(is_missing, bool) if is_missing.any() else None
+            limits = SMOOTH_LIMIT if self.is_limited else 0, RAMP_HEIGHT / 2
+            _encode_rows(values, gaps, encoded, self.column_arrays, self.ramp_arrays, *limits)
+            return encoded
         centered = np.where(is_missing, 0.0, rows - center)
         scaled = centered * scale
         if self.is_limited:
