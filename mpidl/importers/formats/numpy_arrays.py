@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import gzip
+import io
 import struct
+import zipfile
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import deflate
 import numpy as np
 from numpy.typing import NDArray
 
@@ -33,6 +37,8 @@ from mpidl.importers.common.array_files import (
 from mpidl.importers.formats.roles import note_absent_drops, with_absent_drops
 
 _DTYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
+# What precedes a member of a ZIP file ends with the lengths of a name and an extra field.
+_LOCAL_HEADER = struct.Struct("<26xHH")
 
 
 class IdxImporter(Importer):
@@ -116,7 +122,7 @@ class NpzImporter(Importer):
             with archive:
                 for name in archive.files:
                     try:
-                        arrays[name] = archive[name]
+                        arrays[name] = _read_member(archive, name, path)
                     except ValueError as error:
                         if "allow_pickle" not in str(error):
                             raise
@@ -124,6 +130,28 @@ class NpzImporter(Importer):
         except MALFORMED as error:
             raise unusable(error, path, _SAVE_AGAIN) from error
         return source_of_archive(arrays, path, roles, options, objects)
+
+
+def _read_member(archive: np.lib.npyio.NpzFile, name: str, path: Path) -> NDArray[Any]:
+    """Return `archive[name]`. An uncompressed array is read in one call, without zipfile's copies.
+
+    If anything is unusual or the checksum differs, NumPy reads the member and raises its error.
+    """
+    assert archive.zip is not None
+    with suppress(*MALFORMED), open(path, "rb") as file:
+        member = archive.zip.getinfo(f"{name}.npy")
+        if member.compress_type == zipfile.ZIP_STORED and name not in archive.zip.namelist():
+            file.seek(member.header_offset)
+            lengths = _LOCAL_HEADER.unpack(file.read(_LOCAL_HEADER.size))
+            start = file.seek(sum(lengths), io.SEEK_CUR)
+            array: NDArray[Any] = np.lib.format.read_array(file, allow_pickle=False)
+            size = file.tell() - start
+            file.seek(start)
+            crc = deflate.crc32(file.read(size - array.nbytes))
+            crc = deflate.crc32(array.ravel("K").view(np.uint8).data, crc)
+            if (size, crc) == (member.file_size, member.CRC):
+                return array
+    return archive[name]
 
 
 def source_of_archive(

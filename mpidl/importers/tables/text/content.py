@@ -19,8 +19,6 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 from xml.etree import ElementTree
 
-import pyarrow as arrow
-
 from mpidl.base.extras import load_extra
 from mpidl.base.files import reading
 from mpidl.data.sources.questions import or_opener
@@ -231,6 +229,8 @@ class TextBytes:
                 file = stack.enter_context(_UNPACK[self.packed](file))
             skip(file, self.start)
             if self.encoding:
+                import pyarrow as arrow  # late, because every command lists the formats
+
                 source = arrow.PythonFile(file, "r")
                 file = arrow.transcoding_input_stream(source, self.encoding, "utf-8")
             if self.packed or self.encoding:
@@ -346,10 +346,16 @@ def _unzip(file: IO[bytes]) -> IO[bytes]:
     return archive.open(names[0])
 
 
+def _unpack_zstd(file: IO[bytes]) -> Any:
+    import pyarrow as arrow
+
+    return arrow.CompressedInputStream(arrow.PythonFile(file, "r"), "zstd")
+
+
 _UNPACK: dict[str, Callable[[IO[bytes]], Any]] = {
     "gzip": gzip.open,
     "bzip2": bz2.open,
     "xz": lzma.open,
     "zip": _unzip,
-    "zstd": lambda file: arrow.CompressedInputStream(arrow.PythonFile(file, "r"), "zstd"),
+    "zstd": _unpack_zstd,
 }
