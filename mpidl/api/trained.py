@@ -52,10 +52,11 @@ from mpidl.inference.inputs.samples import (
     as_trained,
     is_dataset,
 )
-from mpidl.inference.jobs.arrays import batch_size
+from mpidl.inference.jobs.arrays import enlarge_batch
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
+from mpidl.nn import Loss
 from mpidl.task import FieldSpec, InputSpec
 from mpidl.task.limit_counts import BEYOND_LIMITS, refuse_many_beyond
 from mpidl.task.spec import reading_spec
@@ -147,7 +148,7 @@ class Trained:
             task = predictor.task
             loss = task.loss_of_evaluation(predictor.build_loss(predictor.scoring_ops))
             sums = np.zeros(task.sums)
-            for passed in self._pass(samples):
+            for passed in self._pass(samples, loss):
                 for _, scored in passed.score(loss):
                     task.add(sums, scored)
             result = task.evaluation(sums)
@@ -217,10 +218,11 @@ class Trained:
         if watch and watch.warn(self._context):
             self._watch = None
 
-    def _pass(self, samples: SampleSource) -> Iterator[Passed]:
-        """Yield the batches that `mpidl predict` and `mpidl evaluate` would run."""
+    def _pass(self, samples: SampleSource, loss: Loss | None = None) -> Iterator[Passed]:
+        """Yield the batches of all samples."""
+        batch = enlarge_batch(self.predictor, loss)
         with self._watching() as watch:
-            for low, high in split_ranges([(0, len(samples))], batch_size(self.predictor)):
+            for low, high in split_ranges([(0, len(samples))], batch):
                 arrays = samples.read(low, high)
                 if watch:
                     watch.add(arrays)

@@ -207,15 +207,15 @@ def opened_model(args: ModelCommand, context: Context) -> Iterator[Opened | None
         rank of each model-parallel group gets this pair. The other ranks of the group compute their
         shards of the model at its request, and yield None when it has finished.
     """
+    if not args.parallel:
+        yield _open_replica(args, context), context
+        return
     from mpidl.comm import phases
     from mpidl.comm.fault.limits import start_watchdog
     from mpidl.comm.signals import StopRequest
     from mpidl.inference.model_group import ModelGroup, read_sizes
     from mpidl.inference.source import ModelOptions, is_pretrained
 
-    if not args.parallel:
-        yield _open_replica(args, context), context
-        return
     with context.fail_together("reading the command line"):
         config = read_sizes(args.parallel)
     options = getattr(args, "model", ModelOptions())

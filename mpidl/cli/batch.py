@@ -9,11 +9,11 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
-from mpidl.base.extras import load_extra
+from mpidl.base.extras import freezing_imports, load_extra
 from mpidl.base.files.outages import running_job
 from mpidl.base.log import logger
 from mpidl.cli.arguments import ModelCommand, opened_model
-from mpidl.cli.command import Flag, JsonObject
+from mpidl.cli.command import IS_PROGRAM, Flag, JsonObject
 from mpidl.comm.context import Context
 from mpidl.errors import STOPPED
 
@@ -58,6 +58,8 @@ def use_model(
     args: BatchCommand, context: Context, function: Callable[[Predictor, Context], dict[str, Any]]
 ) -> JsonObject:
     """Load the model, and return the result of a function that uses it. Collective."""
+    with freezing_imports(enabled=IS_PROGRAM.get()):
+        import mpidl.inference.jobs.job  # noqa: F401
     result: dict[str, Any] = {}
     shards = re.fullmatch(r"shard=([1-9][0-9]{0,8})", args.parallel)
     opening = (

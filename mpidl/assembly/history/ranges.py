@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -124,6 +125,16 @@ def _find_limits(columns: list[tuple[float, float, float]]) -> NDArray[np.float6
     return np.array([low - span + np.minimum(skew, 0), high + span + np.maximum(skew, 0)])
 
 
+def _count_distant(
+    values: NDArray[Any], lowest: NDArray[np.float64], highest: NDArray[np.float64]
+) -> NDArray[np.int64]:
+    """Count the samples of (n, steps, columns) in which each column leaves its limits."""
+    # Usually none does, which the extremes show in a fraction of the time.
+    if values.size and ((values.min((0, 1)) >= lowest) & (values.max((0, 1)) <= highest)).all():
+        return np.zeros(len(lowest), np.int64)
+    return np.asarray(((values < lowest) | (values > highest)).any(axis=1).sum(axis=0))
+
+
 class RangeWatch:
     """Counts the rows of one rank in which a column is far outside its training range."""
 
@@ -147,7 +158,7 @@ class RangeWatch:
                 return
         for field, (lowest, highest) in zip(self._fields, self._limits, strict=True):
             values = arrays[field.name].reshape(len(arrays[field.name]), -1, len(lowest))
-            counts.append(((values < lowest) | (values > highest)).any(axis=1).sum(axis=0))
+            counts.append(_count_distant(values, lowest, highest))
         if counts:
             self._counts += np.concatenate([[len(values)], *counts])
 

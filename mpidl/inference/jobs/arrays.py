@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.assembly.evaluate import OnBatch, pass_size
+from mpidl.assembly.evaluate import OnBatch, efficient_pass_size, pass_size
 from mpidl.assembly.history.ranges import RangeWatch
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import MpidlError
@@ -46,6 +46,17 @@ AT_ONCE = 4  # maximum number of chunks that a rank claims at once
 def batch_size(predictor: Predictor) -> int:
     """Return the number of samples per forward pass."""
     return predictor.options.batch_size or pass_size(predictor.model, predictor.through)
+
+
+def enlarge_batch(predictor: Predictor, loss: Loss | None, chunk: int | None = None) -> int:
+    """Return `batch_size`, or a larger size for a small model. That size divides `chunk`."""
+    batch = batch_size(predictor)
+    if predictor.options.batch_size:
+        return batch
+    efficient = efficient_pass_size(predictor.model, predictor.through, loss)
+    if chunk is not None:
+        efficient = chunk if chunk <= efficient else math.gcd(chunk, efficient)
+    return max(batch, efficient)
 
 
 def _samples_that_fit(predictor: Predictor) -> int:
@@ -92,8 +103,9 @@ class ArrayWork(ChunkWork):
         self.predictor, self._samples = predictor, samples
         self.outputs, self.where = outputs, where
         self.loss = None if loss is None else predictor.task.loss_of_evaluation(loss)
-        self._batch, self._reading = batch_size(predictor), Lock()
+        self._reading = Lock()
         self._chunk = chunk = self.choose_chunk()
+        self._batch = enlarge_batch(predictor, self.loss, chunk)
         self.at_once = max(1, min(AT_ONCE, _samples_that_fit(predictor) // chunk))
         # A custom dataset seeds the generators that the model uses too.
         self.prefetches = not isinstance(samples, DatasetSamples)

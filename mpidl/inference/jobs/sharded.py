@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
@@ -105,12 +105,14 @@ class _Claim:
     Attributes:
         numbers: Their positions in `store.pending`.
         left: The number of samples that have no result yet.
+        digests: The result of `_digest`, if a thread computes it.
     """
 
     numbers: range
     rows: range
     inputs: Any
     left: int
+    digests: Future[list[bytes]] | None = None
     results: list[Computed | Failed] = field(default_factory=list)
 
 
@@ -250,17 +252,25 @@ class ChunkLoop:
             self._probe = self._probe or work.read(range(work.good_row, work.good_row + 1))
             work.probe(self._probe)
         chunks = store.pending[claim.numbers.start : claim.numbers.stop]
-        notes = [_note(work, store, int(chunk), claim.inputs, claim.results) for chunk in chunks]
+        digests = claim.digests.result() if claim.digests else _digest(work, store, claim)
+        notes = [
+            _note(range(*store.layout.rows(int(chunk))), digest, claim.results)
+            for chunk, digest in zip(chunks, digests, strict=True)
+        ]
         _check_protection(store)
         store.write(chunks, *assemble_chunk(store.layout, claim.rows, computed), notes)
 
 
-def _note(
-    work: ChunkWork, store: Store, chunk: int, inputs: Any, results: list[Computed | Failed]
-) -> ChunkNote:
-    rows, note = range(*store.layout.rows(chunk)), ChunkNote()
-    if isinstance(store, PredictionFile) and not work.has_checksums:
-        note.digest = work.digest(rows, inputs)
+def _digest(work: ChunkWork, store: Store, claim: _Claim) -> list[bytes]:
+    """Return the digest of each chunk's inputs, or b"" if a resumed job would not need it."""
+    if not isinstance(store, PredictionFile) or work.has_checksums:
+        return [b""] * len(claim.numbers)
+    chunks = store.pending[claim.numbers.start : claim.numbers.stop].tolist()
+    return [work.digest(range(*store.layout.rows(chunk)), claim.inputs) for chunk in chunks]
+
+
+def _note(rows: range, digest: bytes, results: list[Computed | Failed]) -> ChunkNote:
+    note = ChunkNote(digest)
     for item in results:
         if isinstance(item, Failed) and item.row in rows:
             note.bad[item.row] = item.record
@@ -282,7 +292,7 @@ def _claim(
 ) -> Iterator[_Claim]:
     """Yield the chunks that this rank claims, with their inputs.
 
-    If the work allows it, the next inputs are prefetched in a thread.
+    If the work allows it, a thread digests these inputs and prefetches the next ones.
     """
     waiting: deque[range] = deque()
 
@@ -302,6 +312,8 @@ def _claim(
     ahead = None
     while claimed := ahead or read_next():
         numbers, rows, wait = claimed
-        inputs = wait()
+        claim = _Claim(numbers, rows, wait(), len(rows))
+        if work.prefetches:
+            claim.digests = pool.submit(_digest, work, store, claim)
         ahead = read_next() if work.prefetches else None
-        yield _Claim(numbers, rows, inputs, len(rows))
+        yield claim

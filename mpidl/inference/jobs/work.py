@@ -105,7 +105,7 @@ class ChunkWork(ABC):
         known_evaluation: Metrics that were computed before the job, if any.
         at_once: The maximum number of chunks that a rank claims at once.
         joins_chunks: Whether one call of `read` and `compute` may cover several chunks.
-        prefetches: Whether `read` may run in another thread, concurrently with `compute`.
+        prefetches: Whether `read` and `digest` may run in a thread, concurrently with `compute`.
         has_checksums: Whether `layout.about` identifies every byte of the input, as the manifest of
             a stored dataset does. The chunks then need no digest of their own.
         read_origins: Returns where the samples come from, if that is known.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ import pyarrow.compute as compute
 from numpy.typing import NDArray
 
 from mpidl.base.log import logger
+from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.importers.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
 
 # Spreadsheets evaluate cells that start with these characters as formulas ...
@@ -60,13 +62,29 @@ class CsvCells:
                 word.decode("utf-8", "backslashreplace") if isinstance(word, bytes) else word
                 for word in distinct.tolist()
             ]
-            return self.escape(to_texts(words).take(to_arrow(places)), quote_all=True)
-        dtypes: dict[str, Any] = {"b": np.uint8, "f": np.promote_types(values.dtype, np.float32)}
-        kind = dtypes.get(values.dtype.kind)
-        cells = to_arrow(values.astype(kind or values.dtype.newbyteorder("="))).cast(arrow.string())
-        if values.dtype.kind != "f" or not (values == np.rint(values)).any():
-            return cells
-        return compute.replace_substring_regex(cells, r"^(-?\d+)$", r"\1.0")
+            strings = to_texts(words)
+            if matches(strings, _FORMULA).any():  # each changed cell is counted
+                return self.escape(strings.take(to_arrow(places)), quote_all=True)
+            return self.escape(strings, quote_all=True).take(to_arrow(places))
+        return _format_numbers(values)
+
+    def format_columns(
+        self, columns: Sequence[NDArray[Any] | list[str]], threads: int
+    ) -> list[Any]:
+        """Return `format` of each column. Threads take only numbers, which change no counter."""
+        cells: dict[int, Any] = {}
+
+        def format_column(index: int) -> None:
+            cells[index] = self.format(columns[index])
+
+        numeric = []
+        for index, column in enumerate(columns):
+            if isinstance(column, list) or column.dtype.kind in "SU":
+                format_column(index)
+            else:
+                numeric.append(partial(format_column, index))
+        run_tasks(numeric, threads)
+        return [cells[index] for index in range(len(columns))]
 
     def note_changes(self) -> None:
         """Log a note if a cell was changed, with the way to get the exact names."""
@@ -76,6 +94,17 @@ class CsvCells:
                 "apostrophe, so that spreadsheets do not evaluate them; for the exact names and "
                 "ids, write to another format, such as .jsonl"
             )
+
+
+def _format_numbers(values: NDArray[Any]) -> Any:
+    dtypes: dict[str, Any] = {"b": np.uint8, "f": np.promote_types(values.dtype, np.float32)}
+    kind = dtypes.get(values.dtype.kind)
+    cells = to_arrow(values.astype(kind or values.dtype.newbyteorder("="))).cast(arrow.string())
+    if values.dtype.kind != "f" or not (is_integer := values == np.rint(values)).any():
+        return cells
+    mask = to_arrow(is_integer)
+    with_points = compute.replace_substring_regex(cells.filter(mask), r"^(-?\d+)$", r"\1.0")
+    return compute.replace_with_mask(cells, mask, with_points)
 
 
 def _enclose(before: str, strings: Any, after: str) -> Any:

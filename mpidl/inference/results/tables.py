@@ -16,6 +16,8 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
+from mpidl.comm.context import current
+from mpidl.data.loading.read_ahead import count_read_threads
 from mpidl.importers.tables.arrays import to_arrow, to_numpy, to_texts
 from mpidl.inference.results.csv_text import CsvCells
 
@@ -26,6 +28,7 @@ CELLS = 1 << 20  # cells that are formatted at a time
 def encode_csv(blocks: Iterable[Block], about: str = "") -> Iterator[bytes]:
     """Yield a table with one column for each element of a sample."""
     cells = CsvCells()
+    threads = count_read_threads(current())
     for index, block in enumerate(blocks):
         names: list[str] = []
         parts: list[Any] = []
@@ -41,7 +44,9 @@ def encode_csv(blocks: Iterable[Block], about: str = "") -> Iterator[bytes]:
             yield f"{','.join(cells.escape(to_texts(names)).to_pylist())}\n".encode()
         step = 1 + CELLS // len(parts)
         for low in range(0, len(parts[0]), step):
-            yield cells.lines([cells.format(part[low : low + step]) for part in parts])
+            yield cells.lines(
+                cells.format_columns([part[low : low + step] for part in parts], threads)
+            )
     cells.note_changes()
 
 

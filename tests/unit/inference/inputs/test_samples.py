@@ -24,7 +24,7 @@ from mpidl.errors import DataError
 from mpidl.inference.inputs.entrance import open_new
 from mpidl.inference.inputs.ids import encode_key, find_key
 from mpidl.inference.inputs.samples import RawSamples, identify_samples, open_samples
-from mpidl.inference.jobs.arrays import batch_size, chunk_size
+from mpidl.inference.jobs.arrays import batch_size, chunk_size, enlarge_batch
 from mpidl.inference.source import ModelOptions
 from mpidl.nn import Dense, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec, Task
@@ -317,3 +317,7 @@ def test_passes_and_chunks_fit_memory(inputs: int, units: int, samples: int) -> 
     assert chunk % batch == 0 and 1 <= chunk // batch <= 16
     assert chunk == batch or chunk * 4 * (inputs + units) <= 16 << 20
     assert chunk // batch <= 4 or samples // chunk >= 64, "enough chunks for uneven ranks"
+    enlarged = enlarge_batch(predictor, None, chunk)
+    assert chunk % enlarged == 0, "batches do not depend on which chunks a rank claims together"
+    assert enlarged == batch or batch < enlarged <= (16 << 20) // (4 * (inputs + 2 * units))
+    assert enlarged == chunk or inputs + units > 100

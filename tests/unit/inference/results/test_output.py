@@ -192,3 +192,14 @@ def test_a_folder_with_the_name_of_a_file(tmp_path: Path) -> None:
     (tmp_path / "p.csv").mkdir()
     with raises(ConfigError, match=r"\bfolder\b", file=tmp_path / "p.csv"):
         check_target(tmp_path / "p.csv")
+
+
+@pytest.mark.parametrize("threads", [1, 3])
+def test_csv_cells_do_not_depend_on_the_threads(monkeypatch, rng, threads: int) -> None:
+    monkeypatch.setattr("mpidl.inference.results.tables.count_read_threads", lambda _: threads)
+    values = rng.choice([-2.0, 0.0, 0.25, 17.0, -1.5], (300, 5))
+    names = rng.choice(["oak", "a,b"], 300)
+    file = io.BytesIO()
+    write_csv(file, {"value": values, "class": names, "sample": np.arange(300)})
+    rows = list(csv.reader(file.getvalue().decode().splitlines()))[1:]
+    assert rows == [[*map(str, values[n].tolist()), names[n], str(n)] for n in range(300)]
