@@ -20,6 +20,7 @@ from mpidl.inference.chain.layers import build_graph, has_live_chain
 from mpidl.inference.derivatives import choose_block
 from mpidl.nn.layers.containers import Composite
 from mpidl.nn.layers.skip_path import SkipPath
+from mpidl.nn.replay import has_replaced_method, is_patched
 from mpidl.nn.storage import WholeStorage
 from mpidl.task import InputSpec
 from mpidl.task.columns import number_values
@@ -147,21 +148,9 @@ def _has_plain_passes(units: UnitConverter) -> bool:
         is_bound = getattr(layer, "ops", None) is model.ops and layer.parameters is parameters
         if not (is_bound and layer.needs_input_gradient):
             return False
-    if _is_patched(model) or any(map(_is_patched, model.walk())):
+    if is_patched(model) or any(map(is_patched, model.walk())):
         return False
-    return not _has_replaced_method(model.ops)
-
-
-def _has_replaced_method(instance: object) -> bool:
-    # A layer that was converted from PyTorch has its own `declare`, which no pass calls.
-    names = vars(instance).keys() - {"declare"}
-    return any(callable(getattr(type(instance), name, None)) for name in names)
-
-
-def _is_patched(part: nn.Model | nn.Layer) -> bool:
-    """Return whether a user has replaced a method of an object, or `forward` of its class."""
-    module = getattr(type(part).forward, "__globals__", {}).get("__name__", "")
-    return _has_replaced_method(part) or not module.startswith("mpidl.")
+    return not has_replaced_method(model.ops)
 
 
 def _list_guards(model: nn.Model) -> Iterator[tuple[object, object]]:
