@@ -79,7 +79,7 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl.train.step.engine import TrainingStep as TrainingStep
     from mpidl.train.trainer import Trainer as Trainer
 
-__version__ = "0.15.0"
+__version__ = "0.16.0"
 
 # Public names, imported when they are first used: `import mpidl` is quick and starts no MPI.
 # Name -> the module that has it; "": it is a module of mpidl itself

@@ -34,6 +34,7 @@ from tests.promise.checks_0_11 import CHECKS_OF_0_11
 from tests.promise.checks_0_12 import CHECKS_OF_0_12
 from tests.promise.checks_0_13 import CHECKS_OF_0_13
 from tests.promise.checks_0_14 import CHECKS_OF_0_14
+from tests.promise.checks_0_15 import CHECKS_OF_0_15
 from tests.promise.stored import RESULTS, unpack
 
 TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name in checks]
@@ -154,6 +155,7 @@ def test_every_file_opens(release, run, unpacked):
 def find_check(title):
     """Return the function and the arguments of the check "RELEASE: NAME"."""
     for pattern, function, *arguments in [
+        *CHECKS_OF_0_15,
         *CHECKS_OF_0_14,
         *CHECKS_OF_0_13,
         *CHECKS_OF_0_12,
@@ -207,6 +209,8 @@ def choose_tolerance(title, key):
     "0.13.0: export: C with the stored headers",
     "0.14.0: absolute: resume",
     "0.14.0: squeezed: predict a table",
+    "0.15.0: shares: resume",
+    "0.15.0: loop: resume with found values",
 )
 @pytest.mark.slow
 @pytest.mark.covering(features=lambda title: [title])

@@ -19,8 +19,8 @@ from tests.jobs.pool import Pools
 from tests.paths import ROOT
 from tests.promise.generated.programs import draw_program
 
-LAST_RELEASE = "0.14.0"
-LAST_COMMIT = "61d11f2bf"
+LAST_RELEASE = "0.15.0"
+LAST_COMMIT = "89a5ea642"
 VERDICTS = "different", "invalid"
 TOLERANCE = 1e-3  # relative to the largest value of an array
 # Keys of JSON results that hold messages, suggestions, times or storage details
