@@ -17,9 +17,9 @@ import ml_dtypes
 import numpy as np
 
 from mpidl.base.accelerator.array import numpy_dtype
-from mpidl.base.accelerator.streams import TensorStream
+from mpidl.base.accelerator.streams import TensorStream, using_stream
 from mpidl.collectives import checks
-from mpidl.comm.transport import array_module, is_device
+from mpidl.comm.transport import MAX_PINNED, array_module, is_device
 from mpidl.errors import CollectiveError
 
 CPU, PINNED, MANAGED = 1, 3, 13  # DLPack device types that the host can read
@@ -233,7 +233,7 @@ class StagedTensor:
     def __init__(self, tensor: Any, *, load: bool = True) -> None:
         self._tensor = tensor.detach()
         self._stream = TensorStream(tensor.device)
-        self.host = _pinned_like(tensor)
+        self.host = _host_like(tensor)
         if load:
             self._copy(self.host, self._tensor)
 
@@ -242,11 +242,12 @@ class StagedTensor:
         self._copy(self._tensor, self.host)
 
     def _copy(self, target: Any, source: Any) -> None:
-        with sys.modules["torch"].inference_mode(), self._stream:
+        with sys.modules["torch"].inference_mode(), using_stream(self._stream):
             target.copy_(source, non_blocking=True)
         self._stream.synchronize()
 
 
-def _pinned_like(tensor: Any) -> Any:
+def _host_like(tensor: Any) -> Any:
     torch = sys.modules["torch"]
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+    is_small = tensor.nbytes <= MAX_PINNED
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=is_small)

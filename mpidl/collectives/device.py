@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mpidl.base.accelerator import gpus
+from mpidl.base.accelerator.process import identify_gpu, is_mig_instance
 from mpidl.base.environment import GPU_AWARE, NCCL
 from mpidl.base.log import logger
 from mpidl.collectives.reduction import MEAN, OPERATIONS, is_half
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
 SCRATCH = 64 << 20  # bytes of the parts that a rank receives at once
+MIG_VERSION = (2, 31)  # the first NCCL that connects MIG instances of one GPU
 
 
 class DeviceCollectives:
@@ -231,6 +233,12 @@ def _obstacle(ranks: list[nccl.Examined], nodes: tuple[int, ...]) -> str:
         return (
             f"ranks {pair[0]} and {pair[1]} share a GPU, which NCCL rejects: use one rank per GPU"
         )
+    pair = _sharing([info.gpu.partition("/")[0] for info in ranks], nodes)
+    if pair and tuple(map(int, ranks[0].version.split("."))) < MIG_VERSION:
+        return (
+            f"ranks {pair[0]} and {pair[1]} have MIG instances of one GPU, which NCCL "
+            f"{ranks[0].version} rejects: use whole GPUs"
+        )
     return ""
 
 
@@ -340,7 +348,8 @@ def _find_mpi_obstacle(node_comm: MPITypes.Intracomm) -> tuple[str, str]:
     """Return why MPI must not get device memory and the remedy, or empty strings. Collective."""
     from cupy.cuda import Device, runtime
 
-    used = objects.allgather(node_comm, str(Device().pci_bus_id), str)
+    local = identify_gpu(Device().id), is_mig_instance(Device().id)
+    used, are_mig = zip(*objects.allgather(node_comm, local, tuple[str, bool]), strict=True)
     wanted = gpu_aware.wanted()
     if wanted:
         return "", ""
@@ -350,7 +359,9 @@ def _find_mpi_obstacle(node_comm: MPITypes.Intracomm) -> tuple[str, str]:
         return "this MPI is not CUDA-aware", "load a CUDA-aware MPI"
     # CUDA IPC needs both GPUs, and MPI libraries abort without it. The self-test cannot find that:
     # its processes belong to one task.
-    visible = {str(Device(gpu).pci_bus_id) for gpu in range(runtime.getDeviceCount())}
+    if any(are_mig) and len(used) > 1:  # even if a process sees several instances
+        return "CUDA IPC does not work between MIG instances", "request whole GPUs"
+    visible = {identify_gpu(gpu) for gpu in range(runtime.getDeviceCount())}
     if not visible.issuperset(used):
         return (
             "the ranks of a node cannot see each other's GPUs",

@@ -17,6 +17,7 @@ from functools import cache, lru_cache
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mpidl.base.accelerator.capture import ignoring_captures
 from mpidl.base.accelerator.streams import TensorStream
 from mpidl.comm import codec, mpi
 from mpidl.comm.journal import BEGUN, ENDED, latest
@@ -93,8 +94,9 @@ class DeviceQueue:
         for queued in list(self._waiting):
             if queued.number > self._completed:
                 self._enter()  # otherwise this thread would create a context on GPU 0
-                if not queued.event.done:
-                    return queued
+                with ignoring_captures():
+                    if not queued.event.done:
+                        return queued
                 queued.finish()
                 self._completed = queued.number
         return None

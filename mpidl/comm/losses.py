@@ -9,15 +9,18 @@ from __future__ import annotations
 
 import ctypes
 import os
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 
+from mpidl.base.log import logger
 from mpidl.comm import mpi
 from mpidl.comm.activity import activities
 from mpidl.errors import RankLostError
 
 ENABLED = "OMPI_MCA_mpi_ft_enable"  # set by `mpirun --with-ft ulfm`
 ERRORS = ("ERR_PROC_FAILED", "ERR_PROC_FAILED_PENDING", "ERR_REVOKED")  # of MPI 4.1's ULFM
+REVOKE_SECONDS = 60.0  # after which a rank that cannot abort its GPU collectives ends itself
 # Shared-memory kernels poll this flag while they wait for another rank, and return if it is set.
 STOP = ctypes.c_int64(0)
 # Kills unresponsive ranks on this node, given their ranks in COMM_WORLD. None if fault tolerance
@@ -77,10 +80,23 @@ def end_waits() -> None:
     global _count
     _count += not STOP.value
     STOP.value = 1
-    for activity in activities():
-        for comm in list(activity.comms):
-            with suppress(mpi.load().Exception):  # it was freed meanwhile
-                comm.Revoke()
+    # NCCL promises that an abort returns only for nonblocking communicators.
+    timer = threading.Timer(REVOKE_SECONDS, _exit_blocked)
+    timer.daemon = True
+    timer.start()
+    try:
+        for activity in activities():
+            for comm in list(activity.comms):
+                with suppress(mpi.load().Exception):  # it was freed meanwhile
+                    comm.Revoke()
+    finally:
+        timer.cancel()
+
+
+def _exit_blocked() -> None:
+    """End this process, whose GPU may never be free again. The others treat it as a lost rank."""
+    logger.error(f"cannot abort the pending collectives in {REVOKE_SECONDS:.0f} s: this rank ends")
+    os._exit(1)
 
 
 def allow_waits() -> None:

@@ -23,9 +23,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.base.accelerator.array import TensorArray, tensor_module
+from mpidl.base.accelerator.capture import ignoring_captures
 from mpidl.base.accelerator.gpus import current_gpu
 from mpidl.base.accelerator.process import has_cuda_context, is_cupy, using_gpu
-from mpidl.base.accelerator.streams import TensorEvent, TensorStream
+from mpidl.base.accelerator.streams import TensorEvent, TensorStream, using_stream
 from mpidl.comm import mpi
 
 _Arguments = ParamSpec("_Arguments")
@@ -95,6 +96,9 @@ class CommunicationThread:
 
 
 CHUNK = 8 << 20  # bytes of each of the two pinned buffers
+# Larger host copies use pageable memory. CuPy and PyTorch round pinned blocks up to a power of two,
+# and keep them for the life of the process.
+MAX_PINNED = 256 << 20
 # Maximum elements per message: MPI counts are 32-bit (Open MPI 5 refuses 2^31).
 MAX_COUNT = 1 << 30
 
@@ -179,7 +183,7 @@ def settle(buffer: Any) -> None:
 
 @contextmanager
 def host_view(buffer: Any, aware: bool = False) -> Iterator[Any]:
-    """Yield an array that MPI can read: `buffer` itself, or a pinned host copy of it.
+    """Yield an array that MPI can read: `buffer` itself, or a host copy of it.
 
     A host copy is written back to `buffer` on exit. The CUDA stream is synchronized before MPI
     reads the array, and again before the copy is freed.
@@ -195,7 +199,8 @@ def host_view(buffer: Any, aware: bool = False) -> Iterator[Any]:
         settle(buffer)
         yield buffer
         return
-    host = empty_pinned_like(buffer)
+    is_large = buffer.nbytes > MAX_PINNED
+    host = np.empty(buffer.shape, buffer.dtype) if is_large else empty_pinned_like(buffer)
     buffer.get(out=host)
     yield host
     buffer.set(host)
@@ -262,14 +267,14 @@ class SideStream:
     def run(self, work: Callable[[], None]) -> None:
         """Enqueue `work` after the current stream's pending work. Supports graph capture."""
         self._stream.wait_event(self.ready())
-        with self._stream:
+        with using_stream(self._stream):
             work()
 
     def mark(self) -> Any:
         """Record and return an event on the side stream."""
         if type(self._stream) is TensorStream:  # making it current takes long
             return self._stream.record()
-        with self._stream:
+        with using_stream(self._stream):
             return self.ready()
 
     def join(self) -> None:
@@ -323,11 +328,11 @@ class ThreadDevice:
         """Use the saved streams inside a `with` block, and synchronize CuPy's on exit."""
         if self._torch is not None:
             self._torch.use()
-        if self._cupy is None:
+        stream = None
+        if self._cupy is not None:
+            select_device, stream = self._cupy
+            select_device()
+        with ignoring_captures(), using_stream(stream):
             yield
-            return
-        select_device, stream = self._cupy
-        select_device()
-        with stream:
-            yield
-            mark().synchronize()
+            if stream is not None:
+                mark().synchronize()

@@ -10,6 +10,7 @@ from typing import Any
 
 import cupy as cp
 
+from mpidl.base.accelerator.streams import using_stream
 from mpidl.base.environment import nccl_abort
 from mpidl.base.log import logger
 
@@ -90,7 +91,7 @@ class Graphs:
         stream = self._stream
         _launch_streams[stream.ptr] = cp.cuda.get_current_stream().ptr
         try:
-            with stream, cp.cuda.using_allocator(self._pool.malloc), _without_gc():
+            with using_stream(stream), cp.cuda.using_allocator(self._pool.malloc), _without_gc():
                 stream.begin_capture()
                 try:
                     work()

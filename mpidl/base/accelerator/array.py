@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from functools import cache, partial
 from operator import attrgetter
 from types import SimpleNamespace
@@ -20,6 +19,7 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 from numpy.typing import DTypeLike, NDArray
 
 from mpidl.base.accelerator.cupy_view import CupyName
+from mpidl.base.accelerator.streams import using_stream
 
 _PLAIN = frozenset({int, slice, type(...)})  # indices that need no conversion
 _UFUNCS = {"equal": "eq", "power": "pow", "invert": "bitwise_not"}  # PyTorch's other names
@@ -231,13 +231,13 @@ class TensorArray(NDArrayOperatorsMixin):
     def get(self, stream: Any = None, out: Any = None, *, blocking: bool = True) -> NDArray[Any]:
         """Copy the elements to a host array, which must be pinned unless the copy is blocking."""
         host: NDArray[Any] = np.empty(self.shape, self.dtype) if out is None else out
-        with stream or nullcontext():
+        with using_stream(stream):
             _host_tensor(host).copy_(self.tensor, non_blocking=not blocking)
         return host
 
     def set(self, host: NDArray[Any], stream: Any = None) -> None:
         """Copy a host array into this array. A pinned one must stay unchanged until it is read."""
-        with stream or nullcontext():
+        with using_stream(stream):
             self.tensor.copy_(_host_tensor(np.require(host, None, ["C", "W"])), non_blocking=True)
 
 

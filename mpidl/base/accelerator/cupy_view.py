@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from mpidl.base.accelerator.gpus import describe_device, device_module
+from mpidl.base.accelerator.streams import using_stream
 from mpidl.base.extras import advise_gpu_install
 from mpidl.errors import BackendError
 
@@ -47,7 +48,8 @@ def cupy_on(device: Any, user: str) -> Iterator[Any]:
         )
     import cupy
 
-    with cupy.cuda.Device(device.index), cupy_stream(device_module(device).current_stream(device)):
+    stream = device_module(device).current_stream(device)
+    with cupy.cuda.Device(device.index), using_stream(cupy_stream(stream)):
         yield cupy
 
 

@@ -112,6 +112,22 @@ def using_gpu(gpu: int) -> AbstractContextManager[object]:
     return context
 
 
+def identify_gpu(gpu: int) -> str:
+    """Return "PCI ADDRESS/UUID" of one of CuPy's GPUs, without opening it.
+
+    The MIG instances of a GPU share its address. The UUID alone is not enough either, because CuPy
+    14.2 truncates it at its first zero byte; this function does so for every version.
+    """
+    cuda = sys.modules["cupy"].cuda
+    uuid = cuda.runtime.getDeviceProperties(gpu)["uuid"][:16].partition(b"\0")[0]
+    return f"{cuda.Device(gpu).pci_bus_id}/{uuid.hex()}"
+
+
+def is_mig_instance(gpu: int) -> bool:
+    """Return whether one of CuPy's GPUs is a MIG instance, such as "NVIDIA A100 MIG 3g.40gb"."""
+    return b" MIG " in sys.modules["cupy"].cuda.runtime.getDeviceProperties(gpu)["name"]
+
+
 def has_cuda_context() -> bool:
     """Return whether this thread has opened a GPU, in a process that has imported CuPy."""
     try:

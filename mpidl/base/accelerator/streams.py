@@ -1,16 +1,18 @@
-"""PyTorch's streams and events with the interface of CuPy's, so that one code serves both.
+"""PyTorch's streams and events with the interface of CuPy's, and one way to enter either stream.
 
 On the device "cpu", work is complete when it is enqueued, and these classes do nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import ExitStack
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 from mpidl.base.accelerator.gpus import device_module
+from mpidl.base.accelerator.process import using_gpu
 
 
 class TensorEvent:
@@ -31,7 +33,7 @@ class TensorEvent:
 
 
 class TensorStream:
-    """A stream of a device. It is the current stream inside a `with` block.
+    """A stream of a device. `using_stream` makes it current.
 
     Args:
         device: A `torch.device`.
@@ -90,3 +92,28 @@ class TensorStream:
     def is_capturing(self) -> bool:
         """Return whether the current stream is being captured into a CUDA graph."""
         return self.device.type == "cuda" and bool(self._module.is_current_stream_capturing())
+
+
+@contextmanager
+def using_stream(stream: Any) -> Iterator[None]:
+    """Make a CuPy stream or a `TensorStream` current, and then restore the previous stream.
+
+    Up to CuPy 14.2, `with stream:` ends on the stream of the enclosing block or on the default
+    stream, and so forgets the program's `Stream.use()`. The block is still needed here, so that
+    such blocks within it return to `stream`.
+
+    Args:
+        stream: None keeps the current stream.
+    """
+    if stream is None or type(stream) is TensorStream:
+        with stream or nullcontext():
+            yield
+        return
+    cuda = sys.modules["cupy"].cuda
+    device, previous = cuda.runtime.getDevice(), cuda.get_current_stream()
+    try:
+        with stream:
+            yield
+    finally:
+        with using_gpu(device):
+            previous.use()

@@ -70,7 +70,7 @@ def find_gpus() -> tuple[str, ...]:
 
 
 def visible_gpus(listed: str, chosen: str | None) -> tuple[str, ...]:
-    """Return the names of the GPUs that CUDA_VISIBLE_DEVICES selects, in CUDA's order.
+    """Return the names of the GPUs or MIG instances that CUDA_VISIBLE_DEVICES selects, in order.
 
     Args:
         listed: Output of `nvidia-smi -L`, which ignores that variable.
@@ -79,12 +79,18 @@ def visible_gpus(listed: str, chosen: str | None) -> tuple[str, ...]:
     gpus = re.findall(r"^GPU (\d+): (.*?)(?: \(UUID: (.*)\))?$", listed, re.MULTILINE)
     if chosen is None:
         return tuple(name for _, name, _ in gpus)
+    parent = ""
+    for line in listed.splitlines():  # MIG instances follow their GPU, and have no index in CUDA
+        if gpu := re.match(r"GPU \d+: (.*?) \(UUID", line):
+            parent = gpu[1]
+        elif instance := re.match(r"\s+(MIG \S+)\s+Device.*\(UUID: (.*)\)", line):
+            gpus.append((instance[2], f"{parent} {instance[1]}", instance[2]))
     names = []
     for word in map(str.strip, chosen.split(",")):
         matches = [
             name
             for index, name, uuid in gpus
-            if word == index or (word.startswith("GPU-") and uuid.startswith(word))
+            if word == index or (word.startswith(("GPU-", "MIG-")) and uuid.startswith(word))
         ]
         if not matches:  # CUDA ignores what follows
             break

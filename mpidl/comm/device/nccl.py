@@ -11,12 +11,14 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from mpidl.base.accelerator.process import identify_gpu
+from mpidl.base.accelerator.streams import using_stream
 from mpidl.base.environment import nccl_abort
 from mpidl.base.extras import PIP_INSTALL
 from mpidl.base.log import logger
@@ -37,7 +39,7 @@ TYPES = {
     )
 }
 OPERATIONS = {"sum": 0, "product": 1, "max": 2, "min": 3}
-CONNECT_SECONDS = 180.0  # timeout for creating a communicator, and for its first all-reduce
+CONNECT_SECONDS = 180.0  # timeout for creating a communicator, and for its first calls
 MAX_COMMUNICATORS = 16  # for the same ranks, so that groups that are never freed cannot fill a GPU
 _FAILED, _RUNNING, _DONE = range(3)
 
@@ -47,7 +49,7 @@ class Examined(NamedTuple):
 
     Attributes:
         problem: Why a rank cannot use NCCL; empty if it can.
-        gpu: The PCI address of its GPU.
+        gpu: Identifies its GPU on its node; see `identify_gpu`.
         version: Version of NCCL, such as 2.27.
     """
 
@@ -64,7 +66,7 @@ def examine() -> Examined:
     if not nccl.available:
         major = cupy.cuda.runtime.runtimeGetVersion() // 1000
         return Examined(f"libnccl not found: {PIP_INSTALL} nvidia-nccl-cu{major}")
-    return Examined("", str(cupy.cuda.Device().pci_bus_id), version_of(nccl.get_version()))
+    return Examined("", identify_gpu(cupy.cuda.Device().id), version_of(nccl.get_version()))
 
 
 def version_of(number: int) -> str:
@@ -200,7 +202,8 @@ class Communicator(SharedCommunicator):
 
         It is named after MPI's `Comm.Revoke`, and is called together with it when ranks fail.
         NCCL supports an abort only while no other thread is within a call on the communicator.
-        Waiting for that is not possible, since such a call may itself wait for the lost rank.
+        Waiting for that is not possible, since such a call may itself wait for the lost rank, and
+        CuPy cannot create nonblocking communicators. `losses.end_waits` therefore limits the time.
         """
         if not self.lost:
             self.lost = True
@@ -344,7 +347,12 @@ def connect(comm: Any, key: CommunicatorKey) -> Any:
 
 def _connect(comm: Any) -> Communicator | str:
     """Create and test an NCCL communicator; on failure, return the reason. Collective."""
-    from cupy.cuda import Device, nccl
+    import cupy
+    from cupy.cuda import Device, Stream, nccl
+
+    def test() -> None:
+        with using_stream(Stream(non_blocking=True)):
+            check_connections(created[0], cupy, calling)
 
     attempt = partial(attempt_together, comm, enter=Device().use)
     # A rank whose step failed issues eagerly the calls that other ranks replay from CUDA graphs.
@@ -358,7 +366,7 @@ def _connect(comm: Any) -> Communicator | str:
     kind: Any = bytes | tuple[int, ...]  # the first since CuPy 14
     unique = objects.bcast(comm, ids[0], kind)
     problem = attempt(lambda: created.append(Communicator(size, unique, rank)))
-    problem = problem or attempt(lambda: _test_all_reduce(created[0], calling))
+    problem = problem or attempt(test)
 
     def abort() -> None:
         with calling:  # NCCL forbids an abort during a call, which may never return
@@ -369,18 +377,32 @@ def _connect(comm: Any) -> Communicator | str:
     return problem or created[0]
 
 
-def _test_all_reduce(communicator: Communicator, calling: threading.Lock) -> None:
-    """Run an all-reduce with a known result, and hold the lock `calling` during the NCCL call."""
-    import cupy
+def check_connections(communicator: Any, xp: Any, calling: AbstractContextManager[object]) -> None:
+    """Run an all-reduce and an exchange with every rank, and check their results. Collective.
 
-    with cupy.cuda.Stream(non_blocking=True):
-        values = cupy.full(communicator.size, communicator.rank + 1, np.int64)
-        with calling:
-            if not communicator.lost:
-                communicator.all_reduce(values, "sum")
-        total = values.get()
-    if (total != communicator.size * (communicator.size + 1) // 2).any():
+    NCCL connects two ranks for `send` and `recv` at their first message, whatever
+    NCCL_RUNTIME_CONNECT says. Later, that would happen without a timeout and a fallback.
+
+    Args:
+        xp: The array module of the communicator's GPU.
+        calling: Entered for the duration of the library's calls.
+    """
+    rank, size = communicator.rank, communicator.size
+    total, received = (xp.asarray(np.full(count, rank + 1, np.int64)) for count in (1, size))
+    others = [other for other in range(size) if other != rank]
+    with calling:
+        if not communicator.lost:
+            communicator.all_reduce(total, "sum")
+    if total.get()[0] != size * (size + 1) // 2:
         raise ArithmeticError(communicator.problem() or "the first all-reduce gave a wrong result")
+    with calling:
+        if others and not communicator.lost:
+            communicator.exchange(
+                [(received[rank : rank + 1], other) for other in others],
+                [(received[other : other + 1], other) for other in others],
+            )
+    if received.get().tolist() != list(range(1, size + 1)):
+        raise ArithmeticError(communicator.problem() or "the first exchange gave a wrong result")
 
 
 def attempt_together(

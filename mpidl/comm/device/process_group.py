@@ -21,7 +21,7 @@ import torch.distributed as c10d
 
 from mpidl.base.accelerator.array import TensorArray, tensor_module
 from mpidl.base.accelerator.gpus import collective_library, device_module
-from mpidl.base.accelerator.streams import TensorStream
+from mpidl.base.accelerator.streams import TensorStream, using_stream
 from mpidl.base.patches import private
 from mpidl.comm import losses, objects
 from mpidl.comm.device import nccl
@@ -99,11 +99,9 @@ class TensorCommunicator(nccl.SharedCommunicator):
             self._group = private.create_backend(
                 kind, self.store, self.rank, self.size, NO_TIMEOUT, self.gpu
             )
-        with TensorStream(self.gpu, new=True):  # a call that hangs must not block later work
-            values = tensor_module(self.gpu).asarray(np.array([self.rank + 1]))
-            self.all_reduce(values, "sum")
-            if int(values) != self.size * (self.size + 1) // 2:
-                raise ArithmeticError("the first all-reduce gave a wrong result")
+        # On a new stream, a call that hangs does not block later work.
+        with using_stream(TensorStream(self.gpu, new=True)):
+            nccl.check_connections(self, tensor_module(self.gpu), nullcontext())
 
     def _run(self, start: Callable[[Any], Any]) -> None:
         """Start a collective on the process group, and order the current stream after it."""

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from mpidl.adapter.tensors import BYTE, numpy_dtype
+from mpidl.base.accelerator.capture import ignoring_captures
 from mpidl.base.accelerator.gpus import device_module
 from mpidl.distributed.arrays import awaited
 from mpidl.errors import CollectiveError
@@ -84,7 +85,8 @@ class StreamOrder:
         with self._module.stream(self.stream):
             yield
         if synchronize:
-            self.stream.synchronize()
+            with ignoring_captures():  # this may be the backend's thread
+                self.stream.synchronize()
 
     def follow(self, event: Any) -> None:
         """Make the calling thread's current stream wait for an event."""

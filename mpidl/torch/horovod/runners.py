@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from itertools import groupby
 from typing import Any
@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from mpidl import collectives
-from mpidl.base.accelerator.streams import TensorStream
+from mpidl.base.accelerator.streams import TensorStream, using_stream
 from mpidl.collectives import Group
 from mpidl.distributed.channel import FUSED_ARRAY
 from mpidl.distributed.devices import device_like, report_device
@@ -56,8 +56,8 @@ class Operands:
     @contextmanager
     def using(self, tensor: Any) -> Iterator[None]:
         """Enter the caller's stream and inference mode for `tensor`."""
-        stream = self.streams.get(tensor.device) or nullcontext()
-        with torch.inference_mode(self._is_inference or tensor.is_inference()), stream:
+        is_inference = self._is_inference or tensor.is_inference()
+        with torch.inference_mode(is_inference), using_stream(self.streams.get(tensor.device)):
             yield
 
 

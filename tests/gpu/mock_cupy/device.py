@@ -68,7 +68,8 @@ class _Thread(threading.local):
 
     def __init__(self) -> None:
         self.streams: dict[int, Any] = {}  # the current stream on each device
-        self.entered: list[tuple[int, Any]] = []  # devices and streams of `with` blocks
+        self.entered: list[int] = []  # the devices that were current before `with` blocks
+        self.stream_blocks: list[tuple[int, Any]] = []  # devices and streams of `with` blocks
 
 
 _gpus: dict[int, Gpu] = {}

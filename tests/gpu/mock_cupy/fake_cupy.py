@@ -2,7 +2,8 @@
 device.
 
 What CuPy refuses is refused, and what it does later is done later; see `device`, `memory`, `array`,
-`capture`. Settings: `settings`.
+`capture`. It behaves like CuPy 14.2, the oldest version that the extras admit.
+Settings: `settings`.
 """
 
 from __future__ import annotations
@@ -95,6 +96,7 @@ def _properties(number: int) -> dict[str, Any]:
     major, minor = divmod(round(settings.capability * 10), 10)
     return {
         "name": b"stand-in",
+        "uuid": b"",  # CuPy 14.2 truncates it at a zero byte, and any byte may be zero
         "major": major,
         "minor": minor,
         "totalGlobalMem": settings.memory,
@@ -164,7 +166,7 @@ def make() -> tuple[types.ModuleType, types.ModuleType]:
         for name in ("rfft", "irfft", "rfftn", "irfftn")
     }
     parts |= {
-        "__version__": "14.3.0+stand.in",
+        "__version__": "14.2.0+stand.in",
         "ndarray": DeviceArray,
         "array": partial(from_host, copy=True),
         "asarray": from_host,

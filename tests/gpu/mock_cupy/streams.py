@@ -120,29 +120,25 @@ class Stream:
         if self.ptr and self.owner is None:
             queue_of(self).dropped = True
 
-    def _use(self) -> Any:
-        """Make it current; returns the one before."""
+    def use(self) -> Stream:
+        """Make it the current stream of this thread."""
         if self.device_id not in (-1, thread.device):
             raise RuntimeError(
                 f"The device that the stream is created on ({self.device_id})"
                 f" does not match with the current device ({thread.device})"
             )
-        before = thread.streams.get(thread.device, Stream.null)
         thread.streams[thread.device] = self
-        return before
-
-    def use(self) -> Stream:
-        """Make it the current stream of this thread."""
-        self._use()
         return self
 
     def __enter__(self) -> Stream:
-        thread.entered.append((thread.device, self._use()))
+        thread.stream_blocks.append((thread.device, self.use()))
         return self
 
     def __exit__(self, *error: object) -> None:
-        number, before = thread.entered.pop()
-        thread.streams[number] = before
+        """Return to the enclosing block's stream. CuPy 14.2 forgets the stream of `use`."""
+        number, _ = thread.stream_blocks.pop()
+        enclosing = [stream for gpu, stream in thread.stream_blocks if gpu == number]
+        thread.streams[number] = enclosing[-1] if enclosing else Stream.null
 
     @property
     def done(self) -> bool:
@@ -217,11 +213,11 @@ class Device:
         return self
 
     def __enter__(self) -> Device:
-        thread.entered.append((thread.device, None))
+        thread.entered.append(thread.device)
         return self.use()
 
     def __exit__(self, *error: object) -> None:
-        device.use_device(thread.entered.pop()[0])
+        device.use_device(thread.entered.pop())
 
     def synchronize(self) -> None:
         """The host waits for all streams of the device."""

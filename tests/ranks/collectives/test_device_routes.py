@@ -18,7 +18,7 @@ import mpidl.distributed as dist
 from mpidl import fleet, nn, optim
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.group import share_within_run
-from mpidl.comm.device import nccl
+from mpidl.comm.device import gpu_aware, nccl
 from mpidl.comm.resources import RunResources
 from tests.gpu.mock_cupy import nccl as played
 from tests.gpu.mock_cupy.settings import configured
@@ -83,18 +83,69 @@ def test_a_failed_first_all_reduce_falls_back_once(context, fault, everywhere, m
     if everywhere or fault == "wrong" or context.rank == context.size - 1:
         monkeypatch.setattr(played.NcclCommunicator, "allReduce", fail)
     if fault == "hang":
-        test = nccl._test_all_reduce
+        test = nccl.check_connections
 
         def test_with_fast_clock(*args):
             clock = itertools.count(time.monotonic(), 1000)
             monkeypatch.setattr(nccl, "time", SimpleNamespace(monotonic=lambda: next(clock)))
             test(*args)
 
-        monkeypatch.setattr(nccl, "_test_all_reduce", test_with_fast_clock)
+        monkeypatch.setattr(nccl, "check_connections", test_with_fast_clock)
     routes = words(context), words(context)
     release.set()
     assert routes[0] == routes[1] and "NCCL_DEBUG" in routes[0] and len(calls) <= 1
     assert capsys.readouterr().err.count("NCCL_DEBUG") == (context.rank == 0)
+
+
+@pytest.mark.ranks(2, 3)
+def test_a_failed_first_send_falls_back(context, monkeypatch):
+    """NCCL connects two ranks for messages only when they first send one."""
+
+    def fail(*args):
+        raise played.NcclError("NCCL_ERROR_SYSTEM_ERROR")
+
+    if context.rank == context.size - 1:
+        monkeypatch.setattr(played.NcclCommunicator, "send", fail)
+    assert "NCCL_ERROR_SYSTEM_ERROR" in words(context)
+
+
+@pytest.mark.parametrize("first_byte", [b"\7", b"\0"])
+def test_mpi_gets_no_device_memory_between_mig_instances(context, cupy, first_byte, monkeypatch):
+    """They have one PCI address, and CuPy 14.2 truncates their UUIDs at a zero byte."""
+    runtime = cupy.cuda.runtime
+    uuid = (first_byte + bytes([context.rank + 1] * 15)).partition(b"\0")[0]
+    instance = runtime.getDeviceProperties(0) | {"name": b"NVIDIA A100 MIG 3g.40gb", "uuid": uuid}
+    monkeypatch.setattr(runtime, "getDeviceProperties", lambda gpu: instance)
+    monkeypatch.setattr(gpu_aware, "claimed", lambda: True)
+    monkeypatch.setattr(gpu_aware, "tried", lambda gpu: True)
+    with configured("devices=1"):
+        cupy.cuda.Device(0).use()
+        route = words(context)
+    assert route.startswith("through host memory") and ("MIG" in route) == bool(uuid)
+
+
+def test_a_loop_on_its_own_stream_has_the_weights_of_the_default_stream(context, cupy):
+    def train():
+        layers = [nn.Dense(32, relu=True), nn.Dense(32, relu=True), nn.Dense(4)]
+        model, loss = nn.Model(layers, (32,), ops), nn.MSELoss(ops)
+        x = ops.to_device(np.random.default_rng(context.rank).normal(size=(16, 32)).astype("f4"))
+        with fleet.distributed_optimizer(optim.SGD(model.parameters, ops), model) as optimizer:
+            for _ in range(2):
+                outputs, backward = model.forward(x, train=True)
+                result = loss(outputs, x[:, :4], optimizer.loss_divisor(len(x)))
+                backward(result.gradient, optimizer.on_gradients_ready)
+                optimizer.step(0.01, loss=result.total, count=len(x))
+            return ops.to_host(model.parameters.values)
+
+    fleet.init("allreduce", bucket_mib=0.002)
+    ops = fleet.create_ops("cupy")
+    wanted = train()
+    stream = cupy.cuda.Stream(non_blocking=True).use()
+    try:
+        np.testing.assert_array_equal(train(), wanted)
+        assert cupy.cuda.get_current_stream() == stream
+    finally:
+        cupy.cuda.Stream.null.use()
 
 
 def test_the_guard_prevents_graph_capture(context, cupy):

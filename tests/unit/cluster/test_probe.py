@@ -92,6 +92,18 @@ def test_versions_with_known_defects(libraries: str, bad: str) -> None:
     assert [(one.name, one.state) for one in found[1:]] == ([(bad, "problem")] if bad else [])
 
 
+def test_mig_instances_are_selected_by_their_uuid() -> None:
+    listed = (
+        "GPU 0: A100 (UUID: GPU-1f)\n"
+        "  MIG 3g.40gb     Device  0: (UUID: MIG-aa)\n"
+        "  MIG 1g.10gb     Device  1: (UUID: MIG-bb)\n"
+        "GPU 1: H100 (UUID: GPU-2f)\n"
+        "  MIG 2g.20gb     Device  0: (UUID: MIG-cc)\n"
+    )
+    assert visible_gpus(listed, "MIG-cc,MIG-bb") == ("H100 MIG 2g.20gb", "A100 MIG 1g.10gb")
+    assert visible_gpus(listed, "1") == ("H100",) and visible_gpus(listed, "MIG-dd") == ()
+
+
 def test_the_gpus_that_cuda_shows_a_rank() -> None:
     listed = "".join(f"GPU {n}: A{n} (UUID: GPU-{n + 1}f)\n" for n in range(3))
     assert visible_gpus(listed, None) == ("A0", "A1", "A2")

@@ -21,6 +21,7 @@ import msgspec
 import mpidl
 from mpidl.backend import kernels
 from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
+from mpidl.base.accelerator.process import identify_gpu
 from mpidl.base.files import write_file
 from mpidl.base.files.decoding import decode_json
 from mpidl.errors import UNDECODABLE
@@ -135,10 +136,8 @@ def identity(device: int) -> str:
 
 
 def locate_gpu(device: int) -> str:
-    """Return the host name and PCI address of a GPU."""
-    from cupy.cuda import Device
-
-    return f"{platform.node()} {Device(device).pci_bus_id}"
+    """Return the host name and the identifier of a GPU."""
+    return f"{platform.node()} {identify_gpu(device)}"
 
 
 def _read_version(read: Callable[[], object]) -> object:
