@@ -86,5 +86,6 @@ class RunSections(Section, frozen=True):
             parts=math.prod(self.parallel.sizes.values()),
             private=self.privacy.is_on,
             changes_momentum=self.optim.changes_momentum,
+            has_trainer=True,
             **known,
         )

@@ -56,6 +56,8 @@ class RunInfo:
         warmup_steps: Steps with an exact all-reduce before a lossy method begins.
         recipe: Whether a lossy method applies the corrections of `sync.recipe`.
         by_node: Whether a lossy method applies between nodes only, as with `sync.by_node`.
+        has_trainer: Whether a `Trainer` takes the steps. A program's own loop may rely on whether
+            the gradients are already summed after its backward pass.
     """
 
     ranks: int = 0
@@ -80,6 +82,7 @@ class RunInfo:
     warmup_steps: int = 0
     recipe: bool = False
     by_node: bool = False
+    has_trainer: bool = False
 
     @property
     def exact(self) -> bool:

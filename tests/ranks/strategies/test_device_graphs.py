@@ -5,6 +5,8 @@ import pytest
 
 from mpidl.collectives import Group, all_reduce
 from mpidl.nn import Dense, Model
+from mpidl.options import Place
+from mpidl.sync import STRATEGIES, RunInfo
 from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache
 from tests.support.strategies.devices import _devices  # noqa: F401
 
@@ -72,3 +74,26 @@ def test_a_capture_that_fails_on_one_rank_ends_graphs_on_all(context, monkeypatc
         steps.run(0)
     assert not steps.cache.graphs and steps.ops.to_host(steps.total) == 5 * context.size
     assert capfd.readouterr().err.count("no CUDA graphs") == (context.rank == 1)
+
+
+@pytest.mark.parametrize(
+    "settings, has_trainer, overlap, overlaps",
+    [
+        ({"algorithm": "ring"}, True, "off", False),
+        ({"algorithm": "native"}, True, "off", False),
+        ({"algorithm": "ring", "overlap": "layers"}, True, "layers", False),
+        ({"algorithm": "ring"}, False, "thread", False),  # a loop sees summed gradients
+        ({"compression": {"name": "sign"}}, True, "thread", False),
+        ({"algorithm": "ring", "bucket_mib": 1e-4}, True, "thread", True),
+    ],
+)
+def test_one_bucket_leaves_the_passes_to_a_graph(
+    context, monkeypatch, settings, has_trainer, overlap, overlaps
+):
+    from mpidl.backend.cupy_ops import CupyOps
+
+    monkeypatch.setenv("MPIDL_NCCL", "0")
+    model, kind = Model([Dense(8), Dense(8)], (8,), CupyOps(0)), STRATEGIES["allreduce"]
+    run = RunInfo(ranks=context.size, host_memory=False, has_trainer=has_trainer)
+    strategy = kind(model.parameters, context, kind.Options.read(settings, Place()), run)
+    assert (strategy.overlap, strategy.overlaps) == (overlap, overlaps)

@@ -75,8 +75,8 @@ class AllReduce(SynchronousStrategy):
                 number of ranks (see train.micro_batches), and otherwise chooses by message size and
                 rank placement.
             overlap: Overlap communication with the backward pass: in a background "thread", between
-                "layers", or "off". "auto" uses a thread across nodes and with GPUs. With NCCL, any
-                value but "off" uses a separate CUDA stream.
+                "layers", or "off". "auto" uses a thread across nodes and with GPUs, if there are
+                several buckets. With NCCL, any value but "off" uses a separate CUDA stream.
             bucket_mib: Bucket size in MiB. 0 selects 4 MiB, or less on a few nodes that use TCP.
                 For a PyTorch module with NCCL, it selects 25 MiB.
             tune_buckets: Time several bucket sizes during the first steps and keep the fastest.
@@ -145,12 +145,13 @@ class AllReduce(SynchronousStrategy):
         self._packs_on_host = self.compressor is not None and not (
             self.compressor._stays_on_device(parameters.spare, self.group)
         )
-        self.overlap = choose_overlap(
-            chosen.overlap, self.group, context, on_host, packed=self._packs_on_host
-        )
-        self._sending, self.overlaps, self.sends_early = plan_sending(
-            self.overlap, parameters, self.run, context.size, is_compressed=is_compressed
-        )
+        self.meter = None
+        if chosen.noise_scale and context.size > 1:
+            from mpidl.sync.synchronous.allreduce.noise import NoiseMeter
+
+            self.meter = NoiseMeter(parameters, self.group)
+        self._lengths = lengths(parameters)
+        self._plan_overlap(on_host=on_host)
         self.allows_extra_gradients = not chosen.masked
         # a compressor has a per-rank residual, which it updates before communicating
         self.replicated = not is_compressed
@@ -164,21 +165,33 @@ class AllReduce(SynchronousStrategy):
             warmup_steps=0 if chosen.masked else self.run.warmup_steps,
             levels=self._split_by_node(),
         )
-        self.meter = None
-        if chosen.noise_scale and context.size > 1:
-            from mpidl.sync.synchronous.allreduce.noise import NoiseMeter
-
-            self.meter = NoiseMeter(parameters, self.group)
         self.tuner = None
         if chosen.tune_buckets and self.overlap != "off":
             self.tuner = BucketTuner(TUNED)
         if self._sending is BucketSending.WITH_SCALARS and on_host and chosen.algorithm == "auto":
             share_message(parameters, self.group)
-        self._lengths = lengths(parameters)
         self._order = ReadyOrder(parameters)
         self._exchanges = 0
         self._cut(self.tuner.current if self.tuner else self._choose_bucket_bytes())
         self._started = time.monotonic()
+
+    def _plan_overlap(self, *, on_host: bool) -> None:
+        """Decide when buckets are sent. A single bucket is ready only when the pass has ended."""
+        chosen, parameters = self.options, self.parameters
+        is_compressed = self.compressor is not None
+        self.overlap = choose_overlap(
+            chosen.overlap, self.group, self.context, on_host, packed=self._packs_on_host
+        )
+        buckets = cut_buckets(parameters, self._lengths, self._choose_bucket_bytes())
+        is_single = len(buckets) == 1 and not chosen.tune_buckets
+        # Checkpoints store the residuals of a compressor under the names of its buckets.
+        is_free = chosen.overlap == "auto" and self.run.has_trainer and not is_compressed
+        if is_single and is_free and self.overlap != "stream":
+            self.overlap = "off"  # the scalars then share the message
+        self._sending, overlaps, self.sends_early = plan_sending(
+            self.overlap, parameters, self.run, self.context.size, is_compressed=is_compressed
+        )
+        self.overlaps = overlaps and not is_single
 
     def _create_gradient_compressor(self) -> Compressor | None:
         """Return the compressor, or the masks of secure aggregation, which act as one."""
