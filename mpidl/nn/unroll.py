@@ -10,6 +10,7 @@ from numpy.typing import DTypeLike
 
 from mpidl.backend import Array
 from mpidl.errors import ShapeError
+from mpidl.nn.layer import require_opt_in
 from mpidl.nn.layers.skip_path import SkipPath, outer_dtype
 from mpidl.nn.losses import Loss, LossResult
 from mpidl.nn.model import GradientsReady, Model, ModelBackward
@@ -35,7 +36,16 @@ class Unrolled:
 
     Attributes:
         output_shape: Shape of an output sample, (steps, ..., channels).
+        capturable: Whether a CUDA graph can capture the rollout, if it can capture the model.
+        recordable: Whether a CPU can replay the rollout, if it can replay the model.
     """
+
+    capturable = True
+    recordable = True
+
+    def __init_subclass__(cls, **options: object) -> None:
+        super().__init_subclass__(**options)
+        require_opt_in(cls, "capturable", "recordable")
 
     def __init__(
         self, model: Model | SkipPath, steps: int, history: int = 1, forcings: int = 0
@@ -68,17 +78,17 @@ class Unrolled:
         given, width = x, x.shape[-1] - (self.steps - 1) * self.forcings
         if width < x.shape[-1]:
             x = self._space.get("first", (*x.shape[:-1], width), x.dtype)
-            x[...] = given[..., :width]
+            ops.assign(x, given[..., :width])
         for step in range(self.steps):
             frame, backward = self.model.forward(x, train=train)
             passes.append(backward)
-            outputs[:, step] = frame
+            ops.assign(outputs[:, step], frame)
             if step + 1 < self.steps:
                 # layers keep their inputs until the backward pass
                 x = self._shift(x, frame, step if train else step % 2)
                 if self.forcings:
                     start = width + step * self.forcings
-                    x[..., -self.forcings :] = given[..., start : start + self.forcings]
+                    ops.assign(x[..., -self.forcings :], given[..., start : start + self.forcings])
 
         def backward_all(dy: Array, ready: GradientsReady | None = None) -> None:
             self._propagate(passes, ops._accept(dy), ready)
@@ -90,10 +100,12 @@ class Unrolled:
         following = self._space.get(f"x{number}", x.shape, frame.dtype)
         channels = frame.shape[-1]
         end = self.history * channels
-        following[..., : end - channels] = x[..., channels:end]
-        following[..., end - channels : end] = frame
+        assign = self.model.ops.assign
+        if channels < end:
+            assign(following[..., : end - channels], x[..., channels:end])
+        assign(following[..., end - channels : end], frame)
         if end < x.shape[-1]:
-            following[..., end:] = x[..., end:]
+            assign(following[..., end:], x[..., end:])
         return following
 
     def _propagate(
@@ -103,10 +115,10 @@ class Unrolled:
             passes[0](dy.reshape(len(dy), *self.model.output_shape), ready)
             return
         gradient = self._space.get("gradient", dy.shape, dy.dtype)
-        gradient[...] = dy
+        self.model.ops.assign(gradient, dy)
         dframe = self._space.get("own", (len(dy), *self.model.output_shape), dy.dtype)
         for step in reversed(range(self.steps)):
-            dframe[...] = gradient[:, step]
+            self.model.ops.assign(dframe, gradient[:, step])
             dx = passes[step](dframe, self._collector(step, ready))
             if step:
                 self._add_input_gradient(dx, gradient, step)
@@ -123,13 +135,16 @@ class Unrolled:
         for index in range(self.history):
             source = step + index - self.history
             if source >= 0:
-                gradient[:, source] += dx[..., index * channels : (index + 1) * channels]
+                total = gradient[:, source]
+                part = dx[..., index * channels : (index + 1) * channels]
+                self.model.ops.add(total, part, total, relu=False)
 
     def _collector(self, step: int, ready: GradientsReady | None) -> GradientsReady:
         """Return a callback that accumulates a step's parameter gradients layer by layer."""
         parameters = self.model.parameters
+        ops = parameters.ops
         if self._sum is None:
-            self._sum = parameters.ops.xp.zeros(parameters.length, parameters.dtype)
+            self._sum = ops.xp.zeros(parameters.length, parameters.dtype)
         total = self._sum
 
         def collect(start: int, stop: int) -> None:
@@ -138,11 +153,11 @@ class Unrolled:
                 kept = total[low : low + part.size]
                 low += part.size
                 if step == 0:
-                    part += kept
+                    ops.add(part, kept, part, relu=False)
                 elif step == self.steps - 1:
-                    kept[...] = part
+                    ops.assign(kept, part)
                 else:
-                    kept += part
+                    ops.add(kept, part, kept, relu=False)
             if step == 0 and ready is not None:
                 ready(start, stop)
 
@@ -158,6 +173,16 @@ class FrameLoss(Loss):
         super().__init__(frame.ops)
         self.frame = frame
         self.has_weights = frame.has_weights
+
+    @property
+    def capturable(self) -> bool:  # type: ignore[override]
+        """Whether a CUDA graph can capture the loss of a frame."""
+        return self.frame.capturable
+
+    @property
+    def recordable(self) -> bool:  # type: ignore[override]
+        """Whether `Ops.record` can replay the loss of a frame."""
+        return self.frame.recordable
 
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
         if output_shape[:1] != target_shape[:1]:

@@ -56,6 +56,9 @@ class SkipPath:
             does the backward pass return the input gradient.
     """
 
+    capturable = True
+    recordable = True
+
     def __init__(self, model: Model, arrays: SkipArrays, history: int = 0) -> None:
         self.model = model
         self.ops = model.ops
@@ -65,50 +68,71 @@ class SkipPath:
         self._arrays = SkipArrays(
             *(None if array is None else model.ops.to_device(array.copy()) for array in arrays)
         )
+        self._wide_bias = model.ops.to_device(arrays.bias.astype(np.float64))
         self._outputs = len(arrays.bias)
         self._width = arrays.width
 
     def split(self, x: Array) -> tuple[Array, Array]:
         """Return the inputs of the network, and the rows that are added to its outputs."""
-        arrays, ops = self._arrays, self.ops
-        rows = x.reshape(-1, self._width)
-        changes = arrays.subtract_latest(rows)
+        arrays, ops, xp = self._arrays, self.ops, self.ops.xp
+        changes = rows = x.reshape(-1, self._width)
         offset = arrays.bias
+        if arrays.latest is not None:
+            dtype = np.result_type(rows.dtype, arrays.scale.dtype)
+            changes, visible = (xp.empty(rows.shape, dtype) for _ in range(2))
+            ops.include(self._write_changes, rows, changes, visible)
+            x = visible.reshape(x.shape)
         if arrays.weights is not None:
             # Collinear inputs have large weights that cancel, which TF32 or bfloat16 would ruin.
-            product = ops.xp.empty((len(rows), self._outputs), np.float64)
+            offset = xp.empty((len(rows), self._outputs), np.float64)
             weights = arrays.weights.reshape(self._width, self._outputs)
-            ops.matmul(ops.xp.ascontiguousarray(changes, np.float64), weights, product)
-            offset = offset + product
+            ops.matmul(ops._accept(changes, np.float64), weights, offset, self._wide_bias)
         if arrays.origin is not None:
-            offset = offset + arrays.gain * rows[:, arrays.origin]
-            x = (changes * arrays.is_visible).reshape(x.shape)
-        return x, ops.xp.ascontiguousarray(offset, self.parameters.dtype)
+            dtype = np.result_type(offset.dtype, changes.dtype)
+            total = xp.empty((len(rows), self._outputs), dtype)
+            ops.include(self._add_levels, offset, rows, total)
+            offset = total
+        return x, ops._accept(offset, self.parameters.dtype)
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
         """Compute the outputs of a batch; see `Model.forward`."""
+        ops = self.ops
         inputs, offset = self.split(x)
         residual, model_backward = self.model.forward(inputs, train=train)
         outputs = offset.reshape(residual.shape)
-        outputs += residual.astype(outputs.dtype, copy=False)
+        ops.add(outputs, ops._accept(residual, outputs.dtype), outputs, relu=False)
 
         def backward(dy: Array, ready: GradientsReady | None = None) -> Array | None:
-            dz = model_backward(dy.astype(residual.dtype), ready)  # a copy, which layers overwrite
-            if dz is None or not self._history:
+            if not self._history:
+                model_backward(ops._accept(dy, residual.dtype), ready)
                 return None
-            return self._frame_gradients(dz.astype(dy.dtype, copy=False), dy)
+            copy = ops.xp.empty(dy.shape, residual.dtype)  # layers overwrite their gradient
+            ops.assign(copy, dy)
+            if (dz := model_backward(copy, ready)) is None:
+                return None
+            dx: Array = ops.xp.empty(dz.shape, dy.dtype)
+            ops.include(self._write_frame_gradients, dz, dy, dx)
+            return dx
 
         return outputs, backward
 
-    def _frame_gradients(self, dz: Array, dy: Array) -> Array:
+    # These methods write into given arrays, so that a recorded pass can repeat them.
+    def _write_changes(self, rows: Array, changes: Array, visible: Array) -> None:
+        changes[...] = self._arrays.subtract_latest(rows)
+        self.ops.xp.multiply(changes, self._arrays.is_visible, out=visible)
+
+    def _add_levels(self, offset: Array, rows: Array, out: Array) -> None:
+        self.ops.xp.add(offset, self._arrays.gain * rows[:, self._arrays.origin], out=out)
+
+    def _write_frame_gradients(self, dz: Array, dy: Array, dx: Array) -> None:
         arrays, channels = self._arrays, self._outputs
-        dx: Array = dz * (arrays.scale * arrays.is_visible)
+        factors = arrays.scale * arrays.is_visible
+        self.ops.xp.multiply(dz.astype(dy.dtype, copy=False), factors, out=dx)
         start = (self._history - 1) * channels
         latest = dx[..., start : start + channels]
         latest += dy * arrays.gain
         for earlier in range(0, start, channels):
             latest -= dx[..., earlier : earlier + channels]
-        return dx
 
 
 def outer_dtype(model: Model | SkipPath) -> np.dtype[Any]:

@@ -300,6 +300,11 @@ class RelativeL2Loss(RegressionLoss):
         super().__init__(ops, **options)
         self.threshold = self.options.eps
 
+    @property
+    def recordable(self) -> bool:  # type: ignore[override]
+        """Whether `Ops.record` can replay the loss: not if a subclass computes it differently."""
+        return type(self).compute is RegressionLoss.compute
+
 
 ENDS = (-11 / 6, 3.0, -1.5, 1 / 3)  # third-order one-sided difference stencil
 

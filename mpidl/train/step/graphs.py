@@ -18,8 +18,9 @@ import numpy as np
 
 from mpidl.base.log import logger
 from mpidl.collectives import Group, all_reduce
-from mpidl.nn import Forward, Loss, Model
+from mpidl.nn import Forward, FrameLoss, Loss, Model
 from mpidl.nn.runtime import Activations
+from mpidl.task.distill import DistilledLoss
 
 T = TypeVar("T")
 MAX_GRAPHS = 8  # two input buffers each for a full batch, the last batch, and a few loss scales
@@ -171,11 +172,16 @@ class GraphCache:
 
 def find_capture_obstacle(model: Model, loss: Loss, through: Forward) -> str:
     """Return why a CUDA graph cannot capture the passes of a model, or ""."""
-    if through is not model:
-        return "the task or a teacher wraps the model"
+    if isinstance(loss, DistilledLoss):
+        return "task.distill runs a teacher in each step"
+    if through is not model and not getattr(through, "capturable", False):
+        name = type(through).__name__
+        return f"task.name wraps the model in {name}, which does not set capturable = True"
     if not model.capturable:
         layers = [layer.name for layer in model.walk() if not layer.capturable]
         return f"the layer {layers[0]} cannot be captured" if layers else "the model is excluded"
+    if isinstance(loss, FrameLoss) and not loss.frame.capturable:
+        loss = loss.frame  # the one that the user has chosen
     return "" if loss.capturable else f"the loss {type(loss).__name__} cannot be captured"
 
 

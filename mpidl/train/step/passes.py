@@ -54,7 +54,7 @@ class MicroBatchRunner:
         model: The model. Its gradients are written to its flat buffer.
         graphs: Capture or record the passes if the backend and all layers support it.
         through: A wrapper to call instead of the model, such as one that unrolls it over several
-            time steps. It disables graphs.
+            time steps. Like a layer, it must declare itself `capturable` or `recordable`.
 
     Attributes:
         obstacle: Why a CUDA graph cannot capture the passes, or "".
@@ -74,8 +74,9 @@ class MicroBatchRunner:
         elif not whole:
             self.obstacle = "the gradients are sharded, and the step needs the host"
         self.graphs = graphs and model.ops.captures and not self.obstacle
-        # A replay on the CPU repeats only kernel calls, and so neither a wrapper nor a collective.
-        may_record = graphs and self.through is model and not model.needs_collective and whole
+        # A replay on the CPU repeats only kernel calls, and so no collective.
+        may_record = graphs and not model.needs_collective and whole
+        may_record = may_record and getattr(self.through, "recordable", False)
         self.records = may_record and model.ops.records and model.recordable and loss.recordable
         self.cache = GraphCache(model)
         self._recorded: dict[tuple[object, ...], _Recorded] = {}
