@@ -27,7 +27,7 @@ SAMPLE := data/fashion-mnist
 
 .PHONY: help setup setup-run setup-torch setup-tests setup-peers data shards train train-config \
         test test-core test-all test-gpu test-wheels test-faults coverage soak fuzz lint style \
-        types docs bench bench-gpu kernel-report lock mpi-env clean distclean
+        types docs bench bench-gpu gpu-wheels kernel-report lock mpi-env clean distclean
 
 MAIN_TARGETS := train|test|setup-torch|docs|bench
 list_targets = grep -hE '^[a-z-]+:.*\#\# ' $(MAKEFILE_LIST) | $(1) | \
@@ -114,19 +114,18 @@ coverage: setup setup-tests ## line coverage of mpidl/ by the core, or by the te
 	coverage combine -q --data-file=build/coverage/data
 	coverage report --data-file=build/coverage/data --include='mpidl/*' --format=total
 
-# The first Python that has CuPy: no set-up is needed on a machine that is lent for an hour
-GPU_PYTHONS := $(VENV)/bin/python $(VENV)/cuda/bin/python python3 python
-GPU_PY = $(or $(shell for python in $(GPU_PYTHONS); do \
-           $$python -c 'import cupy' 2>/dev/null && echo $$python && break; done),python3)
-
-test-gpu: ## test whole steps, kernels and layers on a real GPU (no setup; ARGS="--minutes 30")
-	@$(GPU_PY) scripts/test_gpu.py $(ARGS)
+GPU_PY := env -u ARGS -u MAKEFLAGS $(MPI_ENV) scripts/gpu_python.sh run
+test-gpu: ## test the manual's jobs on a GPU against the CPU, in at most 8 minutes (ARGS=--help)
+	@$(GPU_PY) -m tests.gpu.real $(ARGS)
 
 test-wheels: ## test the GPU extras alongside PyTorch's CUDA wheels (10 GB of disk, no GPU)
 	@scripts/test_wheels.sh
 
-bench-gpu: ## benchmark GPU steps, epochs and all-reduces against PyTorch (ARGS=--dry: no GPU)
-	@$(GPU_PY) scripts/bench/gpu/run.py $(ARGS)
+bench-gpu: ## time `mpidl train` on a GPU beside PyTorch and JAX (ARGS=--help)
+	@$(GPU_PY) -m scripts.bench.gpu.run $(ARGS)
+
+gpu-wheels: ## download what these two need without a network (PYTHON_VERSION=3.12, HAVE=freeze.txt)
+	@scripts/gpu_python.sh download
 
 setup-torch: setup-run ## install mpidl with PyTorch, for the routes of the README
 	@scripts/setup.sh torch

@@ -268,11 +268,5 @@ def one_thread() -> Iterator[None]:
 @pytest.fixture
 def context() -> Any:
     from mpidl.comm.context import init
-    from mpidl.errors import PlatformError
 
-    try:
-        return init()
-    except PlatformError as error:
-        if os.environ.get("MPIDL_TEST_BARE") != "1":  # scripts/test_gpu.py
-            raise
-        pytest.skip(error.what)
+    return init()

@@ -1,24 +1,130 @@
-"""What GPUs make of mpidl: all-reduces, kernels, products and training steps, beside PyTorch.
+"""Time `mpidl train` from shards on this machine's GPU, beside PyTorch and JAX: make bench-gpu
 
-    python scripts/bench/gpu/run.py          # make bench-gpu
-    python scripts/bench/gpu/run.py --dry    # without a GPU: what a step asks of the device
-
-It needs Python 3.11, NumPy, ml_dtypes and CuPy, and for the comparison a CUDA build of PyTorch;
-no network, no MPI, and no installed mpidl. An epoch has a smaller last batch and a validation.
-Rates are medians; bytes are those of the arrays that a kernel is
-given, each counted once.
+Each part is a process. The parts of a stage prepare at the same time, and then have the GPU one
+after the other. Each result goes into the table's file at once, so a part that fails or runs out
+of time loses only its own remaining results. The exit status is then 1.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
+import signal
+import subprocess
 import sys
+import tempfile
+import threading
 import time
+from collections import defaultdict
+from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
-sys.path[:0] = [str(Path(__file__).parents[3])]
-from scripts.bench.gpu.bare import has, prepare  # noqa: E402
+from scripts.bench.gpu.workloads import WORKLOADS
+
+ROOT = Path(__file__).parents[3]
+NAMES = [*WORKLOADS, "readme", "all-reduce"]
+PEERS = {
+    "eager": "eager PyTorch",
+    "graph": "PyTorch, CUDA graph",
+    "jax": "JAX, scan",
+    "compiled": "torch.compile",
+}
+PART_SECONDS = 120  # with the GPU
+
+
+class Table:
+    """The results so far, as a Markdown file."""
+
+    def __init__(self, path: Path, machine: str) -> None:
+        self._path = path
+        self._machine = machine
+        self._times: dict[str, dict[str, list[float]]] = defaultdict(dict)
+        self._notes: list[str] = []
+        self._lock = threading.Lock()
+        self.note("")
+
+    def add(self, workload: str, contender: str, seconds: list[float]) -> None:
+        """Store the median, the shortest and the longest time of a step."""
+        print(f"{workload:16} {contender:9} {1e6 * seconds[0]:14,.1f} us", flush=True)
+        with self._lock:
+            self._times[workload][contender] = seconds
+            self._path.write_text(self.format())
+
+    def note(self, text: str) -> None:
+        print(text, flush=True)
+        with self._lock:
+            self._notes.append(text)
+            self._path.write_text(self.format())
+
+    def format(self) -> str:
+        rows = [["workload", "mpidl", *PEERS.values()], ["---"] * (2 + len(PEERS))]
+        for workload, times in self._times.items():
+            ours = times.get("mpidl")
+            cells = [workload, ""]
+            if ours:
+                cells[1] = "{:,.1f} ({:,.1f} to {:,.1f})".format(*(1e6 * each for each in ours))
+            for peer in PEERS:
+                ratio = f" ({times[peer][0] / ours[0]:.2f}x)" if ours and peer in times else ""
+                cells.append(f"{1e6 * times[peer][0]:,.1f}{ratio}" if peer in times else "")
+            rows.append(cells)
+        caption = f"{self._machine}. Microseconds per step; for each peer, mpidl's speedup."
+        lines = [caption, "", *(f"| {' | '.join(row)} |" for row in rows)]
+        return "\n".join([*lines, *(f"    {note}".rstrip() for note in self._notes), ""])
+
+
+class Part:
+    """A process in a folder of its own, which prints READY, and measures after a line of input."""
+
+    def __init__(self, name: str, command: list[str], table: Table, logs: Path) -> None:
+        self._name = name
+        self._table = table
+        self._log = logs / f"{name}.log"
+        self._folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+        self.is_ready = threading.Event()  # also if it has ended
+        self._process = subprocess.Popen(
+            command,
+            cwd=self._folder.name,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
+
+    def _read(self) -> None:
+        with self._log.open("w", buffering=1) as log:
+            for line in self._process.stdout or ():
+                log.write(line)
+                kind, _, text = line.rstrip().partition(" ")
+                if kind == "READY":
+                    self.is_ready.set()
+                elif kind == "TEXT":
+                    self._table.note(text)
+                elif kind == "RESULT":
+                    workload, contender, *seconds = text.split()
+                    self._table.add(workload, contender, [*map(float, seconds)])
+        self.is_ready.set()
+
+    def measure(self, seconds: float) -> bool:
+        """Give the part the GPU for at most this long, and return whether it has succeeded."""
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):
+            self._process.stdin.write("\n")
+            self._process.stdin.close()
+        try:
+            status = self._process.wait(max(seconds, 0))
+            problem = f"exit status {status}" if status else ""
+        except subprocess.TimeoutExpired:
+            os.killpg(self._process.pid, signal.SIGKILL)
+            problem = "out of time"
+        self._reader.join(5)
+        self._folder.cleanup()
+        if problem:
+            self._table.note(f"FAILED {self._name}: {problem}; see {self._log.name}")
+        return not problem
 
 
 def parse() -> argparse.Namespace:
@@ -26,86 +132,87 @@ def parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--dry", action="store_true", help="count on the stand-in instead of timing a GPU")
-    add("--models", default="", help="a comma list of these (default: all)")
-    add("--no-compile", action="store_true", help="do not also time torch.compile")
-    add("--minutes", type=float, default=7, help="begin nothing new after these (%(default)s)")
-    return parser.parse_args()
+    add("names", nargs="*", metavar="PREFIX", help=f"default: all of {', '.join(NAMES)}")
+    add("--kernels", action="store_true", help="also list the kernels of a step by their time")
+    add("--no-peers", action="store_true", help="time only mpidl")
+    add("--set", action="append", default=[], dest="settings", help="as for mpidl train")
+    add("--minutes", type=float, default=9, help="for all parts together (default: %(default)s)")
+    add("--out", type=Path, default=ROOT / "build/bench-gpu", help="for table.md and the logs")
+    add("--emulated", action="store_true", help="try the benchmark on the emulator")
+    args = parser.parse_args()
+    if unknown := [given for given in args.names if not any(n.startswith(given) for n in NAMES)]:
+        parser.error(f"unknown workload {unknown[0]!r}; choose from {', '.join(NAMES)}")
+    args.names = [name for name in NAMES if name.startswith(tuple(args.names or [""]))]
+    return args
 
 
-def row(*cells: Any) -> None:
-    """A line of a table: the first cell to the left."""
-    first, *rest = (f"{cell:.3g}" if isinstance(cell, float) else str(cell) for cell in cells)
-    print(first.ljust(24), *(text.rjust(10) for text in rest), flush=True)
+def list_stages(args: argparse.Namespace, gpus: int) -> list[dict[str, list[str]]]:
+    """Return the command of each part, by stage. The most common job comes first."""
+
+    def command(module: str, *arguments: str) -> list[str]:
+        small = ["--small"] * args.emulated
+        return [sys.executable, "-m", f"scripts.bench.gpu.{module}", *arguments, *small]
+
+    options = ["--kernels"] * args.kernels + [f"--set={setting}" for setting in args.settings]
+    dense = [name for name in args.names if name in WORKLOADS and WORKLOADS[name].is_dense]
+    small = {name: command("train", name, *options) for name in dense}
+    for package in ("torch", "jax") if dense and not args.no_peers else ():
+        if find_spec(package):
+            small[package] = command(f"{package}_peer", *dense)
+    if "readme" in args.names:
+        small["readme"] = command("readme_loop")
+    if "all-reduce" in args.names:
+        small["all-reduce"] = ["mpirun", "-n", str(max(gpus, 2)), *command("all_reduce")]
+    large = {}
+    for name in (name for name in args.names if name in WORKLOADS and name not in dense):
+        large[name] = command("train", name, *options)
+        if find_spec("torch") and not args.no_peers:
+            large[f"torch-{name}"] = command("torch_peer", name)
+    return [small, large]
 
 
-def chosen(examples: dict[str, Any], names: str) -> dict[str, Any]:
-    """The examples that the user wants."""
-    wanted = [name.strip().lower() for name in names.split(",") if name.strip()]
-    unknown = [part for part in wanted if not any(part in name.lower() for name in examples)]
-    if unknown:
-        sys.exit(f"no model {', '.join(unknown)}; choose of {', '.join(examples)}")
-    return {
-        name: example
-        for name, example in examples.items()
-        if not wanted or any(part in name.lower() for part in wanted)
-    }
+def describe_machine(*, emulated: bool) -> tuple[str, int]:
+    """Return the GPU with the versions of the software, and the number of GPUs."""
+    from importlib.metadata import version
 
+    from mpidl.backend.select import count_gpus, find_problem
 
-def dry(names: str) -> None:
-    """What a step asks of the device, on the stand-in, which does nothing of it."""
-    from tests.gpu.mock_cupy import fake_cupy
-
-    fake_cupy.install()
-    from mpidl.backend.cupy_ops import CupyOps
-    from mpidl.backend.numpy_ops import NumpyOps
-    from scripts.bench.gpu.steps import REAL, SMALL, Session, build
-    from tests.gpu.mock_cupy import device
-    from tests.gpu.mock_cupy.counters import counted
-
-    queue = device.submit
-    device.submit = lambda work, stream=None, together=False: queue(int, stream)  # not done
-
-    row("a training step", "launches", "products", "other", "copies", "blocking", "PyTorch")
-    for name, example in chosen(REAL, names).items():
-        take = Session(example, build(example, CupyOps()), graphs="off").train
-        take(), take()
-        with counted() as asked:
-            take()
-        theirs: Any = "-"
-        if has("torch"):
-            import torch
-
-            from scripts.bench.gpu import torch_steps as gpu_torch
-
-            small = SMALL[name]  # it computes, and its calls are the same
-            session = gpu_torch.TorchSession(small, build(small, NumpyOps()), "cpu", torch.float32)
-            theirs = gpu_torch.count(session.train)
-        copies = asked.to_device + asked.to_host + asked.copies
-        waits = sum(asked.waits.values())
-        row(name, asked.launches, asked.products, asked.operations, copies, waits, theirs)
-
-
-def main() -> None:
-    args = parse()
-    replaced = prepare()
-    if replaced:
-        print(f"without {', '.join(replaced)}: plain replacements")
-    if args.dry:
-        dry(args.models)
-        return
-    from mpidl.backend.select import find_problem
-
-    problem = find_problem()
-    if problem is not None:
+    if emulated:
+        return "An emulator, not a GPU: these times mean nothing", 2
+    if problem := find_problem():
         sys.exit(f"no GPU to measure: {problem.what}; {problem.remedy}")
-    from scripts.bench.gpu import exchange as gpu_exchange
-    from scripts.bench.gpu.rates import measure_all
+    import cupy
 
+    name = cupy.cuda.runtime.getDeviceProperties(0)["name"].decode()
+    peers = [f"{package} {version(package)}" for package in ("torch", "jax") if find_spec(package)]
+    return ", ".join([name, f"CuPy {cupy.__version__}", *peers]), count_gpus()
+
+
+def main() -> int:
+    args = parse()
     end = time.monotonic() + 60 * args.minutes
-    gpu_exchange.measure(row, end)  # before this process takes memory of a GPU
-    measure_all(chosen, args, end)
+    machine, gpus = describe_machine(emulated=args.emulated)
+    paths = [os.environ.get("PYTHONPATH"), ROOT, args.emulated and ROOT / "tests/gpu/emulated"]
+    os.environ["PYTHONPATH"] = os.pathsep.join(str(path) for path in paths if path)
+    os.environ["MPIDL_BACKEND"] = "gpu"
+    args.out.mkdir(parents=True, exist_ok=True)
+    table = Table(args.out / "table.md", machine)
+    for package in ("torch", "jax"):
+        if not (args.no_peers or find_spec(package)):
+            table.note(f"{package} is not installed, so it is not compared")
+    succeeded = []
+    for stage in list_stages(args, gpus):
+        parts = [Part(name, command, table, args.out) for name, command in stage.items()]
+        prepared = time.monotonic() + (end - time.monotonic()) * 2 / 3
+        for part in parts:  # so that no preparation disturbs a measurement
+            part.is_ready.wait(max(prepared - time.monotonic(), 0))
+        for part in [part for part in parts if not part.is_ready.is_set()]:
+            succeeded.append(part.measure(0))
+            parts.remove(part)
+        succeeded += [part.measure(min(end - time.monotonic(), PART_SECONDS)) for part in parts]
+    print(f"\n{table.format()}\nwritten to {args.out / 'table.md'}")
+    return 0 if all(succeeded) else 1
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

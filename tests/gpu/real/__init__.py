@@ -1,0 +1,1 @@
+"""`make test-gpu`: jobs that run the product on a GPU, and are compared with the CPU."""
