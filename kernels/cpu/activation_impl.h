@@ -2,14 +2,12 @@
 #include "activations.h"
 
 /* y[i] = f(x[i]), and dx[i] = dy[i] * slope(from[i]), for all i < n. */
-#define MAP(f, x, y, n)   \
-    PARALLEL_FOR((n) * 8) \
+#define MAP(f, x, y, n) \
     for (long i = 0; i < (n); i++) (y)[i] = f((x)[i])
 #define MAP_SLOPE(slope, dy, from, dx, n) \
-    PARALLEL_FOR((n) * 8)                 \
     for (long i = 0; i < (n); i++) (dx)[i] = (dy)[i] * slope((from)[i])
 
-int NAME(act_forward)(const REAL *x, REAL *y, long n, int kind) {
+void NAME(act_forward_serial)(const REAL *x, REAL *y, long n, int kind) {
     switch (kind) {
     case ACT_RELU: MAP(NAME(relu), x, y, n); break;
     case ACT_GELU: MAP(NAME(gelu), x, y, n); break;
@@ -20,11 +18,16 @@ int NAME(act_forward)(const REAL *x, REAL *y, long n, int kind) {
     case ACT_HARD_SWISH: MAP(NAME(hard_swish), x, y, n); break;
     default: MAP(NAME(sigmoid), x, y, n);
     }
+}
+
+int NAME(act_forward)(const REAL *x, REAL *y, long n, int kind) {
+    PARALLEL_RANGES(n * 8, n, NAME(act_forward_serial)(x + first, y + first, count, kind))
     return 0;
 }
 
-/* dx = dy * act'(x), from the input x and the output y; dx may be dy. */
-int NAME(act_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, long n, int kind) {
+/* dx = dy * act'(x), from the input x and the output y; dx may be dy or x. */
+void NAME(act_backward_serial)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, long n,
+                               int kind) {
     switch (kind) {
     case ACT_RELU: MAP_SLOPE(NAME(relu_slope), dy, y, dx, n); break;
     case ACT_GELU: MAP_SLOPE(NAME(gelu_slope), dy, x, dx, n); break;
@@ -35,27 +38,41 @@ int NAME(act_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, l
     case ACT_HARD_SWISH: MAP_SLOPE(NAME(hard_swish_slope), dy, x, dx, n); break;
     default: MAP_SLOPE(NAME(sigmoid_slope), dy, y, dx, n);
     }
+}
+
+int NAME(act_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, long n, int kind) {
+    PARALLEL_RANGES(
+        n * 8, n, NAME(act_backward_serial)(dy + first, x + first, y + first, dx + first, count, kind))
     return 0;
 }
 
 /* y = ramp(x); see activations.h. y may be x. */
-int NAME(ramp_forward)(const REAL *x, REAL *y, long n, double low, double high, double leak) {
+void NAME(ramp_forward_serial)(const REAL *x, REAL *y, long n, double low, double high,
+                               double leak) {
     const NAME(ramp_t) f = {(REAL)low, (REAL)high, (REAL)leak};
-    PARALLEL_FOR(n)
     for (long i = 0; i < n; i += LANES)
         NAME(store)(y + i, NAME(ramp)(NAME(load)(x + i, n - i), f), n - i);
+}
+
+int NAME(ramp_forward)(const REAL *x, REAL *y, long n, double low, double high, double leak) {
+    PARALLEL_RANGES(n, n, NAME(ramp_forward_serial)(x + first, y + first, count, low, high, leak))
     return 0;
 }
 
-/* dx = dy * ramp'(x). dx may be dy. */
-int NAME(ramp_backward)(const REAL *dy, const REAL *x, REAL *dx, long n, double low, double high,
-                        double leak) {
+/* dx = dy * ramp'(x). dx may be dy or x. */
+void NAME(ramp_backward_serial)(const REAL *dy, const REAL *x, REAL *dx, long n, double low,
+                                double high, double leak) {
     const NAME(ramp_t) f = {(REAL)low, (REAL)high, (REAL)leak};
-    PARALLEL_FOR(n)
     for (long i = 0; i < n; i += LANES)
         NAME(store)
         (dx + i, NAME(ramp_gradient)(NAME(load)(dy + i, n - i), NAME(load)(x + i, n - i), f),
          n - i);
+}
+
+int NAME(ramp_backward)(const REAL *dy, const REAL *x, REAL *dx, long n, double low, double high,
+                        double leak) {
+    PARALLEL_RANGES(
+        n, n, NAME(ramp_backward_serial)(dy + first, x + first, dx + first, count, low, high, leak))
     return 0;
 }
 

@@ -3,12 +3,11 @@
 /* loss[r] = -sum of target * log softmax(logits[r]). The target is smoothing / classes for every
  * class, plus 1 - smoothing at the label. dlogits = (softmax - target) * scale, and hit[r] =
  * (argmax == label). Rows with a negative label are ignored. */
-int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL *loss,
+void NAME(cross_entropy_serial)(const REAL *logits, const int64_t *labels, REAL *loss,
                                 REAL *dlogits, uint8_t *hit, long rows, long classes, double scale,
                                 double smoothing) {
     const REAL s = (REAL)scale, spread = (REAL)(smoothing / (double)classes),
                full = (REAL)(1 - smoothing);
-    PARALLEL_FOR(rows * classes * 8)
     for (long r = 0; r < rows; r++) {
         const REAL *z = logits + r * classes;
         REAL *d = dlogits + r * classes, sum = 0, all = 0;
@@ -37,6 +36,15 @@ int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL 
         for (long c = 0; c < classes; c++) d[c] = (d[c] * inverse - spread) * s;
         d[label] -= full * s;
     }
+}
+
+int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL *loss,
+                                REAL *dlogits, uint8_t *hit, long rows, long classes, double scale,
+                                double smoothing) {
+    PARALLEL_RANGES(rows * classes * 8, rows,
+                    NAME(cross_entropy_serial)(logits + first * classes, labels + first,
+                                               loss + first, dlogits + first * classes, hit + first,
+                                               count, classes, scale, smoothing))
     return 0;
 }
 

@@ -28,6 +28,7 @@
 extern int mpidl_threads, mpidl_winograd;
 /* The most work for which a loop stays on one thread. Tests lower it to split small arrays. */
 extern long mpidl_serial_work;
+void mpidl_await(const long *counter, long goal);
 void mpidl_barrier(long *arrivals);
 #define PRAGMA(text) _Pragma(#text)
 #define PARALLEL PRAGMA(omp parallel num_threads(mpidl_threads) if (mpidl_threads > 1))
@@ -39,6 +40,15 @@ void mpidl_barrier(long *arrivals);
 #define PARALLEL_SIMD_FOR(work)                   \
     PRAGMA(omp parallel for simd schedule(static) \
            num_threads((work) > mpidl_serial_work ? MAX(mpidl_threads, 1) : 1))
+/* Run `call` for ranges of `count` items from `first` on, which divide [0, n) among the threads. */
+#define PARALLEL_RANGES(work, n, call)                                   \
+    const long ranges = (work) > mpidl_serial_work ? mpidl_threads : 1;  \
+    PARALLEL_FOR(work)                                                   \
+    for (long range = 0; range < ranges; range++) {                      \
+        const long first = (n) * range / ranges;                         \
+        const long count = (n) * (range + 1) / ranges - first;           \
+        call;                                                            \
+    }
 // clang-format on
 #define SHARED_FOR PRAGMA(omp for schedule(static))
 /* Loop over this thread's contiguous share of [0, count), without a barrier at the end. */

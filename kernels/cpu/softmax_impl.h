@@ -62,10 +62,9 @@ static double NAME(relative_error)(const REAL *x, const REAL *t, REAL *dx, long 
 /* loss (rows) = the loss between x and target, summed over the columns; dx = its gradient * scale.
  * delta is the Huber (1964) threshold, or the target norm up to which the relative L2 error is
  * absolute. */
-int NAME(pair_loss)(const REAL *x, const REAL *target, REAL *loss, REAL *dx, long rows, long cols,
-                    double scale, int kind, double delta) {
+void NAME(pair_loss_serial)(const REAL *x, const REAL *target, REAL *loss, REAL *dx, long rows,
+                            long cols, double scale, int kind, double delta) {
     const REAL s = (REAL)scale, d = (REAL)delta;
-    PARALLEL_FOR(rows * cols * 8)
     for (long r = 0; r < rows; r++) {
         double sum = 0;
         if (kind == LOSS_RELATIVE_L2) {
@@ -99,5 +98,12 @@ int NAME(pair_loss)(const REAL *x, const REAL *target, REAL *loss, REAL *dx, lon
         }
         loss[r] = (REAL)sum;
     }
+}
+
+int NAME(pair_loss)(const REAL *x, const REAL *target, REAL *loss, REAL *dx, long rows, long cols,
+                    double scale, int kind, double delta) {
+    PARALLEL_RANGES(rows * cols * 8, rows,
+                    NAME(pair_loss_serial)(x + first * cols, target + first * cols, loss + first,
+                                           dx + first * cols, count, cols, scale, kind, delta))
     return 0;
 }

@@ -33,12 +33,17 @@ void __wrap_GOMP_parallel(void (*body)(void *), void *data, unsigned threads, un
 }
 #endif
 
+/* Wait until another thread has raised `counter` to `goal`. */
+void mpidl_await(const long *counter, long goal) {
+    for (long spins = 0; __atomic_load_n(counter, __ATOMIC_ACQUIRE) < goal; spins++)
+        if (spins > 50000) sched_yield(); /* another thread may be waiting for this core */
+}
+
 /* Wait for all threads of the team, which share the counter `arrivals`; it starts at 0. OpenMP's
  * barrier may sleep, and waking up takes longer than a time step of a recurrent layer. */
 void mpidl_barrier(long *arrivals) {
     const long goal = (__atomic_fetch_add(arrivals, 1, __ATOMIC_ACQ_REL) / THREADS + 1) * THREADS;
-    for (long spins = 0; __atomic_load_n(arrivals, __ATOMIC_ACQUIRE) < goal; spins++)
-        if (spins > 50000) sched_yield(); /* another thread may be waiting for this core */
+    mpidl_await(arrivals, goal);
 }
 
 /* Return reusable scratch memory, or NULL if out of memory. Page faults on fresh memory would cost

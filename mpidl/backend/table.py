@@ -419,6 +419,17 @@ KERNELS: dict[str, Kernel] = {
         (C,),
     ),
     "assign": Kernel("pointwise", "out:real(n) x:real?(n) n:size", None, (C,)),
+    "dense_passes": Kernel(
+        "dense_passes",
+        "values:real(length) gradients:real(length) layers:int64(5*depth) ramps:float64(3*depth) "
+        "x:real(rows*inputs) path_weights:float64?(inputs*outputs) path_bias:float64?(outputs) "
+        "offsets:real?(rows*outputs) labels:int64?(rows) hits:uint8?(rows) "
+        "targets:real?(rows*outputs) weights:real?(outputs) losses:real(rows*parts) length:size "
+        "depth:size rows:size inputs:size outputs:size parts:size kind:code scale:double "
+        "option:double present:double",
+        None,
+        (C,),
+    ),
     "gemm_each": Kernel(
         "gemm",
         "a:view a0:size a1:size a2:size b:view b0:size b1:size b2:size out:view c0:size c1:size "

@@ -54,6 +54,10 @@ class SkipPath:
     Args:
         history: For a rollout, the number of frames at the start of the input channels. Only then
             does the backward pass return the input gradient.
+
+    Attributes:
+        width: The number of inputs in a row.
+        linear: The weights and the bias in float64, if the path has no other part; else None.
     """
 
     capturable = True
@@ -70,12 +74,13 @@ class SkipPath:
         )
         self._wide_bias = model.ops.to_device(arrays.bias.astype(np.float64))
         self._outputs = len(arrays.bias)
-        self._width = arrays.width
+        self.width = arrays.width
+        self.linear = (self._arrays.weights, self._wide_bias) if arrays.latest is None else None
 
     def split(self, x: Array) -> tuple[Array, Array]:
         """Return the inputs of the network, and the rows that are added to its outputs."""
         arrays, ops, xp = self._arrays, self.ops, self.ops.xp
-        changes = rows = x.reshape(-1, self._width)
+        changes = rows = x.reshape(-1, self.width)
         offset = arrays.bias
         if arrays.latest is not None:
             dtype = np.result_type(rows.dtype, arrays.scale.dtype)
@@ -85,7 +90,7 @@ class SkipPath:
         if arrays.weights is not None:
             # Collinear inputs have large weights that cancel, which TF32 or bfloat16 would ruin.
             offset = xp.empty((len(rows), self._outputs), np.float64)
-            weights = arrays.weights.reshape(self._width, self._outputs)
+            weights = arrays.weights.reshape(self.width, self._outputs)
             ops.matmul(ops._accept(changes, np.float64), weights, offset, self._wide_bias)
         if arrays.origin is not None:
             dtype = np.result_type(offset.dtype, changes.dtype)

@@ -1,7 +1,8 @@
 """The forward pass, loss and backward pass of one micro-batch.
 
 On a GPU they are captured as a CUDA graph if the model and the strategy allow it. On a CPU the
-kernel calls are recorded once and replayed in the same way.
+kernel calls are recorded once and replayed in the same way, and a narrow dense network runs in a
+single call (`dense_passes.py`).
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
@@ -18,6 +21,7 @@ from mpidl.nn.logits import padded_logits
 from mpidl.nn.ownership import borrowing
 from mpidl.nn.parameters import Storage
 from mpidl.nn.runtime import Activations
+from mpidl.train.step.dense_passes import DensePasses, find_dense_passes
 from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache, find_capture_obstacle, located
 
 if TYPE_CHECKING:
@@ -85,6 +89,9 @@ class MicroBatchRunner:
         is_plain = self.through is model and type(loss).__module__.startswith("mpidl.")
         self._may_be_lean = is_plain and any(layer.kind == "torch" for layer in model.layers)
         self._lean: LeanPasses | None = None
+        self._may_be_dense = graphs and whole and model.ops.records
+        self._dense: DensePasses | None = None
+        self._dense_form: tuple[object, ...] = ()  # of the samples that `_dense` takes
 
     def run(self, x: Array, targets: Array, count: int, ready: GradientsReady | None) -> LossResult:
         """Compute the gradients of one micro-batch, divided by `count`.
@@ -99,7 +106,11 @@ class MicroBatchRunner:
         Returns:
             The loss result, valid until the next call.
         """
-        if self.records:
+        if self._dense is not None and self._fits_dense(x, targets):
+            phases.enter("forward")
+            result = self._dense.run(x, targets, count)
+            phases.enter("backward")
+        elif self.records:
             result = self._repeat(x, targets, count)
         elif self.graphs:
             result = self._replay(x, targets, count)
@@ -124,10 +135,20 @@ class MicroBatchRunner:
             result = self.loss(outputs, targets, count)
         self.model.ops.include(phases.enter, "backward")
         backward(result.gradient, ready)
+        if self._may_be_dense and type(x) is np.ndarray and self._reads(x, targets):
+            # This pass has checked the shapes. Both ways give the same bits.
+            self._may_be_dense = False
+            self._dense = find_dense_passes(model, self.loss, self.through)
+            self._dense_form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
         if self._may_be_lean:
             self._may_be_lean = False
             self._lean = self._find_lean_passes()
         return result
+
+    def _fits_dense(self, x: Array, targets: Array) -> bool:
+        form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
+        is_contiguous = x.flags.c_contiguous and targets.flags.c_contiguous
+        return form == self._dense_form and is_contiguous and 0 < len(x) == len(targets)
 
     def _find_lean_passes(self) -> LeanPasses | None:
         from mpidl.adapter.lean import LeanPasses, find_lean_module

@@ -1,0 +1,120 @@
+"""The single call for narrow dense networks has the bits of the layers, and PyTorch's numbers."""
+
+import ctypes
+from contextlib import contextmanager
+from typing import get_args
+
+import numpy as np
+import pytest
+
+from mpidl import nn
+from mpidl.backend import kernels
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.errors import BackendError, ShapeError
+from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
+from mpidl.train.step.passes import MicroBatchRunner
+from tests.support.raising import raises
+
+from mpidl.models.architectures import ActivationName
+
+pytestmark = pytest.mark.skipif(not kernels.load_library(), reason="the C kernels were not built")
+ACTIVATIONS = [*get_args(ActivationName), "clip", "separate relu", None]
+LOSSES = ["mse", "cross_entropy", "mae", "huber", "bce", "relative_l2"]
+ROWS = [1, 7, 64, 65, 200, 256, 257, 512, 700, 1100]
+
+
+@contextmanager
+def splitting_small_arrays():
+    serial_work = ctypes.c_long.in_dll(kernels.load_library()[0], "mpidl_serial_work")
+    before, serial_work.value = serial_work.value, 0
+    try:
+        yield
+    finally:
+        serial_work.value = before
+
+
+def draw_layers(rng, activation, outputs):
+    layers = [nn.Flatten()]
+    for units in [*rng.choice([1, 5, 16, 24, 33, 64], rng.integers(4)), outputs]:
+        bias = bool(rng.random() < 0.8)
+        if activation in ("clip", "separate relu"):
+            layers += [nn.Dense(int(units), bias=bias), nn.ReLU()]
+            if activation == "clip":
+                layers[-1] = nn.Clip(-0.5, 1.0)
+        else:
+            layers.append(nn.Dense(int(units), activation=activation, bias=bias))
+    return layers if rng.random() < 0.2 else [*layers, nn.Dense(outputs)]
+
+
+def draw_loss(rng, name, ops, outputs):
+    options = {}
+    if name != "relative_l2" and rng.random() < 0.4:
+        key = "class_weights" if name == "cross_entropy" else "weights"
+        options[key] = tuple(rng.uniform(0.5, 2, outputs).tolist())
+    options |= {"cross_entropy": {"label_smoothing": 0.1}, "huber": {"delta": 0.7}}.get(name, {})
+    loss = nn.LOSSES[name](ops, **options)
+    if getattr(loss, "leaves_out", False) and rng.random() < 0.4:
+        loss.present = 0.7
+    loss.gradient_scale = rng.choice([1.0, 8.0]).item()
+    return loss
+
+
+def draw_wrapper(rng, model, inputs, outputs):
+    kind = rng.integers(3)
+    arrays = SkipArrays(rng.normal(size=outputs).astype("f4"), rng.normal(size=inputs * outputs))
+    if kind == 2:
+        earlier, visible = rng.integers(2, size=(2, inputs)).astype("f4")
+        scale, gain = (rng.uniform(0.5, 2, size).astype("f4") for size in (inputs, outputs))
+        latest, origin = (rng.integers(inputs, size=size) for size in (inputs, outputs))
+        arrays = SkipArrays(*arrays[:2], latest, earlier, scale, visible, origin, gain)
+    return SkipPath(model, arrays) if kind else model
+
+
+def draw_batch(rng, model, loss, rows):
+    dtype, (outputs,) = model.parameters.dtype, model.output_shape
+    x = rng.normal(size=(rows, *model.input_shape)).astype(dtype)
+    if loss.targets == "classes":
+        return x, rng.integers(-1, outputs, rows)
+    targets = rng.random((rows, outputs)).astype(dtype)
+    if loss.present:
+        targets[rng.random(targets.shape) < 0.3] = np.nan
+    return x, targets
+
+
+def run(runner, x, targets):
+    parameters = runner.model.parameters
+    for name in parameters.slots:
+        parameters.gradient(name)[...] = np.nan
+    ranges = []
+    result = runner.run(x, targets, len(x) + 3, lambda *bounds: ranges.append(bounds))
+    assert min(ranges)[0] == 0 and np.isfinite(parameters.gradients).all()
+    return result.total, result.correct, result.present, parameters.gradients.copy()
+
+
+def forbid_layers(monkeypatch, runner):
+    for name in "_eager", "_repeat":
+        monkeypatch.setattr(runner, name, None)
+
+
+@pytest.mark.core(*map(str, range(66)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(400))
+def test_tiles_have_the_bits_of_the_layers(seed, monkeypatch):
+    rng = np.random.default_rng(seed)
+    ops = NumpyOps(threads=int(rng.choice([1, 2, 3, 4, 5])))
+    shape, outputs = [(3,), (2, 9), (8,), (270,)][rng.integers(4)], int(rng.choice([1, 3, 17, 40]))
+    layers = draw_layers(rng, ACTIVATIONS[seed % len(ACTIVATIONS)], outputs)
+    model = nn.Model(layers, shape, ops, dtype=rng.choice(["f4", "f8"]))
+    model.parameters.initialize(seed)
+    loss = draw_loss(rng, LOSSES[seed % len(LOSSES)], ops, outputs)
+    through = draw_wrapper(rng, model, int(np.prod(shape)), outputs)
+    tiled, eager = (MicroBatchRunner(model, loss, graphs=on, through=through) for on in (True, False))
+    run(tiled, *draw_batch(rng, model, loss, 2))
+    forbid_layers(monkeypatch, tiled)
+    for rows in rng.choice(ROWS, 3):
+        batch = draw_batch(rng, model, loss, rows)
+        expected = run(eager, *batch)
+        with splitting_small_arrays():
+            np.testing.assert_equal(run(tiled, *batch), expected)
+        for name in model.parameters.slots:
+            model.parameters.value(name)[...] += rng.normal(0, 0.02)
