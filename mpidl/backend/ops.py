@@ -32,6 +32,7 @@ from mpidl.backend.contract.sequence import SequenceOps
 from mpidl.backend.host_memory import PackedWeights
 from mpidl.backend.pickling import NotCopyableError, copy_shallowly
 from mpidl.base.accelerator.process import is_cupy
+from mpidl.errors import BackendError
 
 TRANSIENT_ELEMENTS = 1 << 16  # pooling smaller activations would add to the latency of inference
 
@@ -138,6 +139,8 @@ class Ops(
     folds_norms = False  # whether inference uses `conv_norm_forward`, and reuses activations
     pass_samples = 256
     pass_bytes = 128 << 20
+    _training_error: BackendError | None = None
+    """Why mpidl's layers must not train on this backend; see `find_training_error`."""
 
     def __deepcopy__(self, memo: dict[int, object]) -> Self:
         """Let the copy of a model, an optimizer or a loss keep its backend."""

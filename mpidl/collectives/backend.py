@@ -13,6 +13,7 @@ from mpidl.backend.select import (
     build_ops,
     choose,
     count_gpus,
+    find_training_error,
     join,
     name_rank,
     settle,
@@ -26,7 +27,12 @@ _notice_once, _warn_once = cache(logger.notice), cache(logger.warning)
 
 
 def create_ops_together(
-    name: str, context: Context, *, tf32: bool = False, pytorch: bool | None = None
+    name: str,
+    context: Context,
+    *,
+    tf32: bool = False,
+    pytorch: bool | None = None,
+    will_train: bool = False,
 ) -> Ops:
     """Create this rank's compute backend. Collective.
 
@@ -36,14 +42,20 @@ def create_ops_together(
         name: A value of `backend.name`.
         tf32: Whether GPU matmuls may use TF32.
         pytorch: Whether the model is computed by PyTorch. If None, `name` decides.
+        will_train: Whether allocated GPUs that CuPy cannot use are an error now, and not only in
+            the first training pass.
 
     Raises:
         BackendError: On all ranks, if a GPU was requested and a rank cannot use one.
     """
     pytorch = name.startswith("torch") if pytorch is None else pytorch
     gpu = take_gpu(name, context, pytorch=pytorch)
-    backend = agree(name, context, gpu, pytorch=pytorch)
+    with context.fail_together("looking for GPUs"):
+        local = choose(name, gpu, pytorch=pytorch)
+    choices = context.allgather_object(local, ChosenBackend)
+    backend = _agree(name, context, gpu, choices, will_train=will_train)
     ops = build_ops(backend, gpu, context.threads, tf32=tf32)
+    ops._training_error = find_training_error(choices)
     this_process.record_backend(name, backend)
     return ops
 
@@ -123,16 +135,18 @@ def divide_gpus(wanted: Sequence[tuple[int, int, int]]) -> list[int]:
     return given
 
 
-def agree(name: str, context: Context, gpu: int, *, pytorch: bool = False) -> str:
-    """Select and return this rank's backend. Collective; see `create_ops_together`.
+def _agree(
+    name: str, context: Context, gpu: int, choices: Sequence[ChosenBackend], *, will_train: bool
+) -> str:
+    """Return this rank's backend, given the choices of all ranks. Collective.
 
     Args:
         gpu: Index of the GPU that this process would use.
     """
-    with context.fail_together("looking for GPUs"):
-        local = choose(name, gpu, pytorch=pytorch)
-    joined = join(context.allgather_object(local, ChosenBackend))
+    local, joined = choices[context.rank], join(choices)
     with context.fail_together("choosing a backend"):
+        if will_train and backend_name(name) == "auto" and (error := find_training_error(choices)):
+            raise error
         settle(name, joined, speaks=context.is_root)
     # If no rank has a GPU, rank 0's report stands for all.
     if local.is_lost and joined.backend != "numpy" and not context.is_root:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 
+import mpidl
+from mpidl import fleet
 from mpidl.assembly.build import check_same_activations
 from mpidl.backend.select import ChosenBackend
 from mpidl.collectives import backend
@@ -43,6 +47,28 @@ def test_a_rank_without_a_gpu_is_named_once(
     assert (f"{where}{NO_GPU.problem}" in said and NO_GPU.remedy in said) == context.is_root
     with pytest.raises(BackendError, match=f"{where}{NO_GPU.problem}"):
         backend.create_ops_together("cupy", context)
+
+
+@pytest.mark.ranks(1, 2)
+@pytest.mark.parametrize("entrance", ["fit", "fleet", "loaded"])
+def test_an_unusable_allocated_gpu_stops_training_on_all_ranks(
+    context, last_differs, entrance, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("MPIDL_BACKEND", "auto")
+    monkeypatch.chdir(context.allgather_object(str(tmp_path), str)[0])
+    last_differs(replace(NO_GPU, is_allocated=True))
+    x = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
+    if entrance == "loaded":
+        model = Model([Dense(3)], (4,), backend.create_ops_together("auto", context))
+        model.forward(x)
+    with raises(BackendError, NO_GPU.problem) as caught:
+        if entrance == "fit":
+            mpidl.fit(x, x[:, 0] ** 2, epochs=1)
+        elif entrance == "fleet":
+            fleet.create_ops()
+        else:
+            model.forward(x, train=True)
+    assert "MPIDL_BACKEND=numpy" in caught.value.remedy
 
 
 def test_a_way_that_one_gpu_leaves_aside_is_taken_by_none(context: Any, last_differs: Any) -> None:

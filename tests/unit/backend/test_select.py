@@ -233,3 +233,23 @@ def test_an_old_gpu_refuses_bfloat16_before_the_first_step() -> None:
     with pytest.raises(BackendError, match="bfloat16") as caught:
         Model([Dense(3)], (4,), ops, compute_dtype="bfloat16")
     assert "capability 8.0" in caught.value.remedy
+
+
+def test_unusable_allocated_gpus_allow_inference_but_no_training(monkeypatch):
+    problem(monkeypatch, "no driver")
+    monkeypatch.setenv("SLURM_JOB_GPUS", "0")
+    model, x = Model([Dense(2)], (3,), create_ops()), np.ones((1, 3), np.float32)
+    assert model.forward(x)[0].shape == (1, 2)
+    with raises(BackendError, "no driver") as caught:
+        model.forward(x, train=True)
+    assert "MPIDL_BACKEND=numpy" in caught.value.remedy
+
+
+@pytest.mark.parametrize("case", ["selected", "workstation", "AMD"])
+def test_other_idle_gpus_allow_training_on_the_cpu(case, monkeypatch):
+    problem(monkeypatch, "no driver")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES" if case == "workstation" else "SLURM_JOB_GPUS", "0")
+    monkeypatch.setenv("MPIDL_BACKEND", "numpy" if case == "selected" else "auto")
+    monkeypatch.setattr(select, "find_other_gpus", lambda: "AMD" if case == "AMD" else "")
+    model = Model([Dense(2)], (3,), create_ops())
+    assert model.forward(np.ones((1, 3), np.float32), train=True)[0].shape == (1, 2)
