@@ -125,7 +125,7 @@ def create_model_ops(
     tf32: bool = False,
     sharding: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> Ops:
-    """Create the backend for a model: on GPUs, PyTorch for a module and otherwise CuPy. Collective.
+    """Create a run's backend: on GPUs, PyTorch for a module and otherwise CuPy. Collective.
 
     Args:
         name: A value of `backend.name`.
@@ -145,7 +145,7 @@ def create_model_ops(
         if matters:
             with context.fail_together("setting up the model"), sharding():
                 pytorch = pytorch or _builds_module(config, make_task)
-    return create_ops_together(name, context, tf32=tf32, pytorch=bool(pytorch))
+    return create_ops_together(name, context, tf32=tf32, pytorch=bool(pytorch), will_train=True)
 
 
 def _builds_module(config: ModelConfig, make_task: Any) -> bool:

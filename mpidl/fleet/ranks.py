@@ -215,14 +215,15 @@ def create_ops(name: str = "auto", *, tf32: bool = False) -> Ops:
         tf32: Run float32 matmuls in TF32 on tensor cores. Ignored on a CPU.
 
     Raises:
-        BackendError: On all ranks, if a GPU is requested but unavailable on any rank.
+        BackendError: On all ranks, if a GPU is requested but unavailable on any rank, or if the
+            batch system has allocated NVIDIA GPUs that are unusable.
 
     Example:
         >>> from mpidl import fleet
         >>> fleet.create_ops("numpy").name
         'numpy'
     """
-    ops = create_ops_together(name, members(), tf32=tf32)
+    ops = create_ops_together(name, members(), tf32=tf32, will_train=True)
     if not tf32:
         suggest_tf32(ops)
     return ops
