@@ -31,6 +31,7 @@ class Reason(StrEnum):
     UNSUITABLE_OUTPUTS = auto()  # it has returned something that this interface cannot use
     NO_PREDICTION = auto()  # its outputs are valid, but none fits the label
     NO_DATASET = auto()  # an HDF5 file lacks a dataset
+    FAILED_SELF_TEST = auto()  # a GPU kernel that the work needs has failed its test
     BAD_SAMPLE = auto()  # the error names the sample that has caused it
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import operator
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -39,6 +39,9 @@ class Launcher(ABC):
 
     def _use_device(self) -> None:
         """Make this backend's GPU current in the calling thread."""
+
+    def _test_kernels(self, families: Iterable[str], dtype: DTypeLike) -> None:
+        """Run the GPU self-test of the kernel families that this backend has not used yet."""
 
     @abstractmethod
     def launch(self, name: str, *args: Any) -> None:

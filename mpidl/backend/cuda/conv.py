@@ -219,13 +219,15 @@ class DeviceConvOps(ConvOps):
         self, g: ConvGeometry, direction: Direction, *arrays: Any
     ) -> GroupedTiling | None:
         """Return the tiling for the direct grouped kernels, or None if they do not apply."""
-        if g.groups == 1 or not self.fast_paths["grouped_convolution"]:
+        if g.groups == 1 or any(array.data.ptr % 16 for array in arrays):
             return None
-        if any(array.data.ptr % 16 for array in arrays):
+        self._test_kernels(["grouped"], arrays[0].dtype)
+        if not self.fast_paths["grouped_convolution"]:
             return None
         return tile_grouped(g, len(arrays[0]), arrays[0].itemsize, direction, self.sms)
 
     def _is_implicit(self, x: Array) -> bool:
+        self._test_kernels(["conv"], x.dtype)
         path = "exact_convolution" if self._is_exact(x) else "implicit_convolution"
         return x.itemsize <= 4 and self.fast_paths[path] and self.capability >= (8, 0)
 

@@ -111,6 +111,7 @@ class DeviceAttentionOps(SequenceOps):
         """Return whether flash.cu supports the dtype, head size and alignment."""
         first = arrays[0]
         dim, item = first.shape[-1], first.dtype.itemsize
+        self._test_kernels(["flash"], first.dtype)
         path = "exact_attention" if self._splits_floats(first) else "flash_attention"
         if not (self.fast_paths[path] and self.capability >= (8, 0) and scale > 0):
             return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
-from mpidl.backend.cuda.checks.verdict import COMPILING, GpuVerdict, TrialResult
+from mpidl.backend.cuda.checks.verdict import GpuVerdict, TrialResult
 from mpidl.backend.select import explain, find_problem
 from mpidl.cluster.doctor.examine import check_cuda_versions, check_gpu
 from mpidl.cluster.doctor.finding import Finding
@@ -41,28 +41,30 @@ def _examine(device: int) -> list[Finding]:
 
 def describe(verdict: GpuVerdict) -> list[Finding]:
     """Convert GPU self-test results to report lines. All passing kernels share one line."""
-    kernels = [trial for trial in verdict.findings if trial.name.startswith("kernel ")]
+    # For each subject: a variant that has failed, else the one that was timed
+    ordered = sorted(verdict.findings, key=lambda trial: (bool(trial.reason), trial.seconds))
+    telling = {trial.subject: trial for trial in (*verdict.findings, *ordered)}.values()
+    kernels = [trial for trial in telling if trial.name.startswith("kernel ")]
     sound = [trial for trial in kernels if not trial.reason]
     agree = f"{len(sound)} of {len(kernels)} agree with plain NumPy"
     lines = [Finding("kernels", agree)] if kernels else []
-    for trial in verdict.findings:
-        if trial.name == COMPILING:
-            continue
-        name, is_fast_path = trial.name.removeprefix("way "), trial.name.startswith("way ")
-        if is_fast_path:
-            lines.append(_describe_fast_path(name, trial))
+    for trial in telling:
+        if trial.name.startswith("way "):
+            lines.append(_describe_fast_path(trial.subject.removeprefix("way "), trial))
         elif trial.reason:
-            advice = "mpidl computes on the CPU here; another driver or CuPy may help"
-            lines.append(Finding(name, trial.reason, "problem", advice))
+            advice = "a model that needs it cannot use this GPU; another driver or CuPy may help"
+            lines.append(Finding(trial.name, trial.reason, "problem", advice))
         elif not trial.name.startswith("kernel "):
-            lines.append(Finding(name, "agree with plain NumPy"))
+            lines.append(Finding(trial.subject, "agree with plain NumPy"))
     return lines
 
 
 def _describe_fast_path(name: str, trial: TrialResult) -> Finding:
     path = FAST_PATHS[name]
     if trial.reason:
-        return Finding(name, trial.reason, "note", f"fallback: {path.instead}")
+        return Finding(
+            trial.name.removeprefix("way "), trial.reason, "note", f"fallback: {path.instead}"
+        )
     if not trial.seconds:
         return Finding(name, f"{path.meaning}: agree with plain NumPy")
     times = f"{trial.seconds * 1e3:.3g} ms; {path.instead}: {trial.without * 1e3:.3g} ms"

@@ -1,6 +1,7 @@
-"""`mpidl.backend.cuda.checks.trials` on the stand-in, of a few kernels and with faults.
+"""`mpidl.backend.cuda.checks.trials` on the mock GPU, with faults.
 
-MPIDL_TEST_FAULTS is a list such as "relu_forward=wrong,bias_act=hang".
+MPIDL_TEST_FAULTS is a list such as "relu_forward=wrong,bias_act=hang". The process lists the
+modules that it compiles in the file MPIDL_TEST_MODULES, if that is set.
 """
 
 from __future__ import annotations
@@ -8,17 +9,13 @@ from __future__ import annotations
 import os
 import sys
 import time
-from dataclasses import replace
 from itertools import cycle
 from typing import Any
-
-import numpy as np
+from zlib import crc32
 
 from tests.gpu.mock_cupy import fake_cupy
 from tests.gpu.mock_cupy.errors import CUDARuntimeError
-from tests.gpu.mock_cupy.kernels import CompileException
-
-KERNELS = ("relu_forward", "relu_backward", "bias_act", "maxpool2d_forward")
+from tests.gpu.mock_cupy.kernels import CompileException, RawModule
 
 
 def lost(*args: Any) -> None:
@@ -47,7 +44,7 @@ def faulty(launch: Any, faults: dict[str, str]) -> Any:
             lost()
         if fault == "crash":
             os.abort()
-        if fault == "hang":
+        if fault == "hang" and f"kernel {name}" in sys.argv[2]:  # not in every later test too
             time.sleep(60)
         launch(ops, name, *args)
         if fault == "wrong":
@@ -57,23 +54,25 @@ def faulty(launch: Any, faults: dict[str, str]) -> Any:
     return run
 
 
+def logging_modules(path: str) -> Any:
+    """Return a `RawModule` that appends a line to a file, which identifies the module."""
+
+    def create(code: str, options: Any) -> RawModule:
+        with open(path, "a") as file:
+            print(crc32(code.encode()), *options, file=file)
+        return RawModule(code, options)
+
+    return create
+
+
 def main() -> int:
     """Returns the exit status."""
     fake_cupy.install()
     from mpidl.backend.cuda.checks import trials
     from mpidl.backend.cupy_ops import CupyOps
-    from mpidl.backend.examples import operations
 
     faults = dict(pair.split("=") for pair in os.environ["MPIDL_TEST_FAULTS"].split(",") if pair)
     CupyOps.launch = faulty(CupyOps.launch, faults)  # type: ignore[method-assign]
-    trials.CASES = {name: trials.CASES[name] for name in KERNELS}
-    trials.OPERATIONS = {"sums": operations.whole_sum}
-    trials.FAST_PATHS = {
-        name: replace(path, trial=operations.whole_sum, others=())
-        for name, path in trials.FAST_PATHS.items()
-    }
-    trials.compile_all = lambda ops: {}
-    trials.list_variants = lambda ops, path=None: [trials.KernelVariant(np.dtype(np.float32))]
     if "cublaslt" in faults:  # the library kills the process whenever it is enabled
         try_fast_path = trials._try_fast_path
         trials._try_fast_path = lambda ops, *path: (
@@ -81,9 +80,12 @@ def main() -> int:
         )
     if "exclusive" in faults:
         CupyOps.synchronize = unavailable  # type: ignore[method-assign]
+    if log := os.environ.get("MPIDL_TEST_MODULES"):
+        sys.modules["cupy"].RawModule = logging_modules(log)
+    trials.DRAWS, trials.LARGE = trials.DRAWS[:1], 1
     measured = cycle((0.2, 0.1) if faults.get("slow") else (0.1, 0.2))
     trials.measure = lambda ops, work: next(measured)
-    return trials.run(int(sys.argv[1]), frozenset(sys.argv[2:]))
+    return trials.run(int(sys.argv[1]), sys.argv[2])
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ Nothing is timed.
 import argparse
 import os
 import time
+from itertools import chain
 
 import mpidl  # noqa: F401  (loads MPI first)
 from tests.gpu.ptx.install import install
@@ -15,24 +16,21 @@ def main(words, share):
     install()
     import cupy
 
-    from mpidl.backend.cuda.checks import trials
+    from mpidl.backend.cuda.checks import needs, trials
+    from mpidl.backend.cuda.checks.verdict import TrialResult
     from mpidl.backend.cupy_ops import CupyOps
 
     cupy.cuda.set_allocator(None)  # without a pool, every access beyond an array is a fault
-    trials.measure, trials.LARGE, trials.say = lambda ops, work: 1.0, 1, lambda **record: None
+    trials.measure, trials.LARGE = lambda ops, work: 1.0, 1
     part, parts = map(int, share.split("/"))
-    list_variants = trials.list_variants
-    trials.list_variants = lambda *args: list_variants(*args)[part::parts] or list_variants(*args)
-    failures = 0
-    for name, trial in trials.trials(CupyOps()):
-        if name == trials.COMPILING or (words and not any(word in name for word in words)):
-            continue
-        start = time.process_time()
-        try:
-            gap = trial()["gap"]
-            problem = "" if gap <= 1 else f"{gap:.3g} times the tolerance"
-        except Exception as error:
-            problem = f"{type(error).__name__}: {error}"
+    ops, variants, failures = CupyOps(), {}, 0
+    for trial in needs.list_trials(needs.list_all_needs(ops.half_types), ops.capability):
+        if not words or any(word in trial.name for word in words):
+            variants.setdefault(trial.subject, []).append(trial)
+    for trial in chain(*(each[part::parts] or each for each in variants.values())):
+        name, start = trial.name, time.process_time()
+        result = trials.run_trial(ops, trial, lambda **record: None)
+        problem = TrialResult(name=name, **result).reason
         failures += bool(problem)
         seconds = time.process_time() - start
         print(f"{'FAILED' if problem else 'passed'} {name} ({seconds:.1f} s) {problem}", flush=True)

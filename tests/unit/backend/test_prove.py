@@ -12,14 +12,16 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl import nn
 from mpidl.backend import create_ops
 from mpidl.backend.contract.conv import ConvGeometry
-from mpidl.backend.cuda.checks import fast_paths, prove, verdict
-from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, GpuFastPath
+from mpidl.backend.cuda.checks import fast_paths, needs, prove, verdict
+from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
 from mpidl.backend.cuda.checks.verdict import GpuVerdict, TrialResult
-from mpidl.backend.examples import FREE, operations
+from mpidl.backend.examples import CASES, FREE, operations
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
+from mpidl.cli.main import main
 from mpidl.errors import BackendError
 from tests.gpu.mock_cupy import fake_cupy
 from tests.gpu.mock_cupy import trials as mock_trials
@@ -37,8 +39,15 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     monkeypatch.setattr(prove, "COMMAND", (sys.executable, "-m", "tests.gpu.mock_cupy.trials"))
     monkeypatch.setattr(fast_paths, "_enabled", {})
 
+    from mpidl.backend.cupy_ops import CupyOps
+
+    launch = CupyOps.launch
+
     def set_faults(faults: str = "") -> None:
         monkeypatch.setenv("MPIDL_TEST_FAULTS", faults)
+        # Tests also run in this process, which must survive.
+        wrong = {pair.partition("=")[0]: "wrong" for pair in faults.split(",") if "=wrong" in pair}
+        monkeypatch.setattr(CupyOps, "launch", mock_trials.faulty(launch, wrong))
 
     set_faults()
     return set_faults
@@ -69,7 +78,7 @@ def time_out_at_hang(read_line, fault):
             if process in hanging:
                 patch.setattr(prove, "PATIENCE", 0.1)
             line = read_line(process)
-        if fault == "hang" and line is not None and line.begin == "kernel relu_forward":
+        if fault == "hang" and line is not None and line.begin.startswith("kernel relu_forward"):
             hanging.add(process)
         return line
 
@@ -100,22 +109,24 @@ def test_a_kernel_that_fails_costs_the_gpu_and_not_the_run(
     with pytest.raises(BackendError, match="relu_forward") as caught:
         create_ops("cupy")
     assert "mpidl doctor --gpu" in caught.value.remedy
-    tried = {finding.name for finding in prove.prove(0).findings}
+    tried = {finding.subject for finding in prove.prove(0).findings}
     assert {"kernel relu_backward", "sums"} <= tried  # the rest was tried in another process
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["maxpool2d_forward=wrong", "slow=1"])
+@pytest.mark.parametrize("fault", ["attention_flash=wrong", "attention_flash=crash", "slow=1"])
 def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
-    gpu: Any, fault: str, monkeypatch: Any, capsys: pytest.CaptureFixture[str]
+    gpu: Any, fault: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    name = "graphs"
-    path = GpuFastPath("tiles", "windows", operations.whole_sum, ("pool2d",))
-    monkeypatch.setitem(FAST_PATHS, name, path)
     gpu(fault)
     ops = create_ops("auto")
-    assert ops.name == "cupy" and ops.fast_paths[name] is False  # type: ignore[attr-defined]
-    assert re.search(f"without .*{name}", capsys.readouterr().err)
+    assert ops.name == "cupy" and ops.fast_paths["exact_attention"]
+    model = nn.Model([nn.SelfAttention(1)], (4, 16), ops)
+    assert not ops.fast_paths["exact_attention"]
+    assert re.search("without exact_attention", capsys.readouterr().err)
+    x = np.random.default_rng(0).normal(size=(2, 4, 16)).astype(np.float32)
+    wanted, _ = nn.Model([nn.SelfAttention(1)], (4, 16), create_ops("numpy")).forward(x)
+    np.testing.assert_allclose(ops.to_host(model.forward(x)[0]), wanted, atol=1e-4)
 
 
 @pytest.mark.slow
@@ -139,6 +150,17 @@ def test_ranks_of_a_node_do_not_try_the_same_gpu_twice(gpu: Any, tmp_path: Path)
     said = [rank.communicate(timeout=100) for rank in ranks]
     assert said[0][0] == said[1][0] and int(said[0][0]) > 4
     assert sum("GPU 0" in errors for _, errors in said) == 1
+
+
+def list_all_trials(ops):
+    return needs.list_trials(needs.list_all_needs(ops.half_types), ops.capability)
+
+
+def test_the_whole_self_test_has_every_case_operation_and_fast_path(gpu_ops):
+    kernels = [name for name in CASES if CUDA in KERNELS[name].backends or KERNELS[name].passes]
+    wanted = {f"kernel {name}" for name in kernels} | {f"way {name}" for name in FAST_PATHS}
+    subjects = {trial.subject for trial in list_all_trials(gpu_ops)}
+    assert subjects == wanted | set(fast_paths.OPERATIONS)
 
 
 def test_what_a_verdict_says() -> None:
@@ -174,10 +196,9 @@ def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(trials, "DRAWS", trials.DRAWS[-1:])
     ops = CupyOps()
     variants = [trials.KernelVariant(dtype) for dtype in (np.dtype("f4"), ops.half_types[-1])]
-    monkeypatch.setattr(trials, "list_variants", lambda ops, path=None: variants)
-    for name, trial in trials.trials(ops):
-        if not name.startswith(("way", "compiling")):
-            assert trial()["gap"] <= 1, name
+    for trial in list_all_trials(ops):
+        if trial.variant in variants and not trial.name.startswith("way"):
+            assert trials.run_trial(ops, trial, print)["gap"] <= 1, trial.name
     for name, path in FAST_PATHS.items():
         if name != "graphs":
             assert trials._compare(ops, path.trial, variants[-1]) <= 1, name
@@ -229,12 +250,13 @@ def test_cache_key_has_library_versions_and_no_host_name(gpu, monkeypatch):
 
 
 @pytest.mark.ci
-def test_exclusive_gpu_of_this_process_is_used_without_fast_paths(gpu, capsys):
-    gpu("exclusive=1")
+def test_exclusive_gpu_of_this_process_is_tested_in_this_process(gpu):
+    gpu("exclusive=1,softmax_forward=wrong")
     ops = create_ops("cupy")
-    assert ops.name == "cupy" and not any(ops.fast_paths.values())
-    assert capsys.readouterr().err.count("mpidl doctor --gpu") == 1
-    assert not list(verdict.verdict_path("").parent.glob("*.json"))
+    assert ops.name == "cupy" and all(ops.fast_paths.values())
+    nn.Model([nn.Activation("tanh")], (3,), ops)
+    with pytest.raises(BackendError, match="softmax_forward"):
+        nn.Model([nn.Softmax()], (3,), ops)
 
 
 @pytest.mark.ci
@@ -254,7 +276,7 @@ def test_each_epilogue_has_a_test_that_uses_it(name, monkeypatch):
     from mpidl.backend.cupy_ops import CupyOps
 
     ops, used, start = CupyOps(), set(), ProductPlan.start
-    assert trials._compare(ops, FAST_PATHS[name].trial, trials.list_variants(ops)[0]) <= 1
+    assert trials._compare(ops, FAST_PATHS[name].trial, trials.KernelVariant(needs.SINGLE)) <= 1
     work = FAST_PATHS[name].trial(operations.ExampleInputs(ops), 1)
     monkeypatch.setattr(
         ProductPlan, "start", lambda plan, *args: used.add(plan._epilogue) or start(plan, *args)
@@ -271,7 +293,8 @@ def test_self_test_covers_the_kernel_variants_of_real_models():
     from mpidl.backend.cupy_ops import CupyOps
 
     ops, launched = CupyOps(), set()
-    compared = {(KERNELS[name].family, *rest) for name, *rest in trials._list_compilations(ops)}
+    modules = trials._list_compilations(ops, list_all_trials(ops))
+    compared = {(KERNELS[name].family, *rest) for name, *rest in modules}
 
     def record(name, *options):
         launched.add((KERNELS[name].family, *options))
@@ -290,3 +313,106 @@ def test_self_test_covers_the_kernel_variants_of_real_models():
         for dim in (32, 64, 80, 128):
             operations.attention(make, 1, dim=dim)()
     assert len(launched) > 30 and launched - compared == set()
+
+
+@pytest.mark.slow
+def test_without_a_writable_cache_a_process_runs_each_test_once(gpu, tmp_path, monkeypatch):
+    (tmp_path / "cache").touch()
+    monkeypatch.setattr(verdict, "_unsaved", {})
+    ops = create_ops("cupy")
+    monkeypatch.setattr(prove, "_try_all", None)
+    assert nn.Model([nn.Dense(2)], (3,), ops).forward(np.ones((1, 3)))[0].shape == (1, 2)
+
+
+def list_cached():
+    return {finding.subject for finding in verdict.load_verdict(verdict.identity(0)).findings}
+
+
+@pytest.mark.ci
+def test_a_family_is_tested_when_it_is_first_needed_and_never_in_a_capture(gpu):
+    gpu("pair_loss=wrong,max_pool=wrong")
+    ops = create_ops("auto")
+    assert ops.name == "cupy" and "kernel act_forward" not in list_cached()
+    model = nn.Model([nn.Dense(2, activation="silu")], (3,), ops)
+    assert "kernel act_forward" in list_cached() and "kernel pair_loss" not in list_cached()
+    y, _ = model.forward(np.ones((4, 3), np.float32))
+    with pytest.raises(BackendError, match="graph capture"):
+        ops.capture_only(lambda: ops.launch("softmax_forward", y, y, 4, 2, 0))
+    assert "kernel pair_loss" not in list_cached()
+    for _ in range(2):  # a program may catch the error
+        with pytest.raises(BackendError, match="pair_loss") as caught:
+            nn.MSELoss(ops)(y, y, 4)
+    assert "MPIDL_BACKEND=numpy" in caught.value.remedy
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["float16", "float64"])
+def test_a_family_is_tested_in_the_dtype_of_its_use(gpu, dtype):
+    ops = create_ops("auto")
+    x = ops.to_device(np.ones((4, 2), dtype))
+    ops.launch("softmax_forward", x, x, 4, 2, 0)
+    names = {finding.name for finding in verdict.load_verdict(verdict.identity(0)).findings}
+    assert {name for name in names if "softmax_forward" in name} == {
+        f"kernel softmax_forward ({dtype})"
+    }
+
+
+@pytest.fixture
+def table(gpu, tmp_path, monkeypatch):
+    """Shard a table, and return the arguments that train with the settings of `init`."""
+    monkeypatch.chdir(tmp_path)
+    x = np.random.default_rng(0).uniform(-1, 1, (600, 5)).astype(np.float32)
+    np.savez("table.npz", x=x, y=np.sin(3 * x[:, :2]) * x[:, 2:4])
+    with monkeypatch.context() as patch:
+        patch.setenv("MPIDL_BACKEND", "numpy")
+        assert main(["shard", "table.npz", "--out", "data", "--split", "0.8,0.2"]) == 0
+        assert main(["init", "data"]) == 0
+    return ["train", "run.toml", "--set", "train.max_steps=4", "--set", "train.output=run"]
+
+
+@pytest.mark.ci
+def test_the_first_run_of_a_table_compiles_few_modules(gpu, table, monkeypatch, capsys):
+    gpu("max_pool=wrong,attention_forward=wrong,row_norm_forward=wrong")
+    log = Path("modules").absolute()
+    monkeypatch.setenv("MPIDL_TEST_MODULES", str(log))
+    monkeypatch.setattr(sys.modules["cupy"], "RawModule", mock_trials.logging_modules(str(log)))
+    assert main(table) == 0
+    output = "".join(capsys.readouterr())
+    assert output.count("testing kernels") == 1 and "GPU 0: stand-in" in output
+    assert "no CUDA graphs" not in output
+    assert 3 <= len(set(log.read_text().splitlines())) <= 10
+    monkeypatch.setattr(prove, "_try_all", None)  # the second start runs no test
+    assert main([*table, "--set", "train.output=again"]) == 0
+
+
+@pytest.mark.slow
+def test_a_failed_family_of_the_model_makes_the_gpu_unusable(gpu, table, monkeypatch, capsys):
+    gpu("act_forward=wrong")
+    predict = ["predict", "run", "table.npz", "--out", "predicted.h5"]
+    assert main(table) == 0
+    assert re.search("computing on the CPU.*act_forward", capsys.readouterr().err)
+    monkeypatch.setenv("SLURM_JOB_GPUS", "0")
+    assert main(predict) == 0
+    assert re.search("computing on the CPU.*act_forward", capsys.readouterr().err)
+    assert main([*table, "--set", "train.output=again"]) == 1
+    assert re.search("(?s)act_forward.*MPIDL_BACKEND=numpy", capsys.readouterr().err)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layers", "shape"),
+    [
+        (lambda: [nn.Dense(8, activation="silu"), nn.Dropout(0.1), nn.Softmax()], (4,)),
+        (lambda: [nn.Conv2D(8, 3), nn.BatchNorm(), nn.MaxPool2D(2)], (6, 6, 8)),
+        (lambda: [nn.Conv2D(8, 3, groups=8), nn.Conv2D(8, 1), nn.GroupNorm(2)], (6, 6, 8)),
+        (lambda: [nn.Embedding(5, 16), nn.SelfAttention(1), nn.LayerNorm(), nn.GRU(4)], (3,)),
+    ],
+)
+def test_a_model_names_only_families_that_it_launches(layers, shape, gpu_ops, monkeypatch):
+    named = set()
+    monkeypatch.setattr(gpu_ops, "_test_kernels", lambda families, dtype: named.update(families))
+    model = nn.Model(layers(), shape, gpu_ops)
+    at_build = named - {"pointwise"}
+    y, backward = model.forward(np.ones((2, *shape), "i8" if shape == (3,) else "f4"), train=True)
+    backward(y)
+    assert at_build and at_build <= {family for family, *_ in gpu_ops._launcher._modules}

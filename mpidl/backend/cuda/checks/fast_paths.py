@@ -2,7 +2,8 @@
 
 `ops.fast_paths["NAME"]` is True if fast path NAME is enabled. Every fast path needs a fallback, an
 entry in `FAST_PATHS`, and an operation in `mpidl.backend.examples.operations` that the self-test
-runs with and without it.
+runs with and without it. If it has its own kernel families, call `ops._test_kernels` with one of
+them before reading its entry in `ops.fast_paths`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from mpidl.backend.examples import operations
 from mpidl.backend.examples.operations import Operation
 from mpidl.backend.table import KERNELS
 
+BASIC_FAMILY = "pointwise"  # every model needs it, and the matmuls are tested with it
+
 
 @dataclass(frozen=True)
 class GpuFastPath:
@@ -24,6 +27,7 @@ class GpuFastPath:
         instead: Description of the fallback.
         trial: Operation that exercises the fast path or its fallback.
         families: Kernel families that only this fast path uses. If one fails, the path is disabled.
+            A path without families is tested with `BASIC_FAMILY`.
         capability: Minimum compute capability.
         timed: Whether to disable the path if it is slower than its fallback. False if other
             features depend on it.
@@ -98,6 +102,7 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         "truncated Fourier transforms as matmuls",
         "cuFFT, without CUDA graphs",
         operations.few_modes,
+        ("fft",),
         timed=False,
         single=True,
     ),
@@ -143,19 +148,19 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         others=_ALL_HEADS,
     ),
 }
-# Operations without a fallback: if one fails its test, the GPU is not used
-OPERATIONS: dict[str, Operation] = {
-    "matrix products": operations.product,
-    "convolutions": operations.convolution,
-    "attention": operations.attention,
-    "batch norm": operations.batch_norm,
-    "group norm": operations.group_norm,
-    "losses of fields": operations.field_loss,
-    "cached keys and values": operations.caching,
-    "Fourier transforms": operations.transform,
-    "largest elements": operations.largest,
-    "sums": operations.whole_sum,
-    "rounding to 16 bits": operations.rounding,
+# Operations without a fallback, each with the kernel family that it tests. "fft" stands for cuFFT.
+OPERATIONS: dict[str, tuple[str, Operation]] = {
+    "matrix products": (BASIC_FAMILY, operations.product),
+    "convolutions": ("im2col", operations.convolution),
+    "attention": ("attention", operations.attention),
+    "batch norm": ("segments", operations.batch_norm),
+    "group norm": ("group_norm", operations.group_norm),
+    "losses of fields": ("softmax", operations.field_loss),
+    "cached keys and values": ("cache", operations.caching),
+    "Fourier transforms": ("fft", operations.transform),
+    "largest elements": ("compress", operations.largest),
+    "sums": (BASIC_FAMILY, operations.whole_sum),
+    "rounding to 16 bits": (BASIC_FAMILY, operations.rounding),
 }
 _enabled: dict[int, dict[str, bool]] = {}  # enabled fast paths, by device
 

@@ -1,4 +1,9 @@
-"""Run the GPU self-test (`trials`) in a subprocess before the GPU is first used."""
+"""Gets the results of GPU self-tests from the cache, and runs the tests that it lacks.
+
+A test runs in a subprocess if a fallback needs this process intact: before the GPU is opened, and
+for fast paths. Other tests run in this process, which saves seconds and a CUDA context. So do all
+tests if the subprocess cannot open the GPU, as in exclusive mode.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +11,15 @@ import queue
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import nullcontext, suppress
 
 import msgspec
 
-from mpidl.backend.cuda.checks.trials import AGAIN, BUSY, DISABLED, MARK
+from mpidl.backend.cuda.checks.needs import BASIC_NEEDS, Need, Trial, list_all_needs, list_trials
+from mpidl.backend.cuda.checks.trials import AGAIN, BUSY, MARK, format_request, run_trial
 from mpidl.backend.cuda.checks.verdict import (
+    COMPILING,
     GpuVerdict,
     TrialResult,
     alone,
@@ -21,6 +28,8 @@ from mpidl.backend.cuda.checks.verdict import (
     locate_gpu,
     save_verdict,
 )
+from mpidl.base.accelerator.process import using_gpu
+from mpidl.base.accelerator.streams import using_stream
 from mpidl.base.environment import outside_job
 from mpidl.base.files.decoding import decode_json
 from mpidl.base.log import logger
@@ -28,7 +37,7 @@ from mpidl.errors import UNDECODABLE, BackendError
 
 COMMAND = (sys.executable, "-m", "mpidl.backend.cuda.checks.trials")
 PATIENCE = 60.0  # timeout of one test in seconds, including kernel compilation
-RESTARTS = 8
+RESTARTS = 24  # a kernel that crashes does so in each of its variants
 
 
 class ExclusiveGpuError(BackendError):
@@ -54,66 +63,118 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
         return TrialResult(name=fields.pop("end"), **fields)
 
 
-def prove(device: int, *, again: bool = False) -> GpuVerdict:
-    """Return a GPU's self-test results, from the cache or by running the remaining tests.
+def prove(
+    device: int,
+    needs: Sequence[Need] = BASIC_NEEDS,
+    *,
+    again: bool = False,
+    disabled: Collection[str] = (),
+    is_open: bool = False,
+) -> GpuVerdict:
+    """Return the results of the self-tests for `needs`, and no others.
 
     Args:
-        again: Rerun all tests even if results are cached.
+        again: Run the tests of all families, even if their results are cached.
+        disabled: Fast paths that are known to fail, and are not tested.
+        is_open: Whether the GPU is current in this thread, and is known to respond.
 
     Raises:
-        BackendError: The GPU does not respond.
-        ExclusiveGpuError: The subprocess cannot open the GPU.
+        BackendError: The GPU does not respond, or a test is missing during a graph capture.
     """
-    gpu = identity(device)
-    cached = None if again else load_verdict(gpu)
-    if cached is None:
-        with alone(gpu):
-            if again or (cached := load_verdict(gpu)) is None:
-                logger.notice(
-                    f"testing the kernels on GPU {device} (once per GPU model and software "
-                    "version); this can take a few minutes"
-                )
-                return _complete(device, GpuVerdict(gpu))
-    place = locate_gpu(device)
-    if all(finding.is_final(place) for finding in cached.findings):
-        return cached
-    return _complete(device, cached)  # without the lock: all ranks of a job would queue for it
+    from cupy.cuda import get_current_stream, runtime
+
+    from mpidl.backend.cupy_ops import half_types
+
+    gpu, place = identity(device), locate_gpu(device)
+    properties = runtime.getDeviceProperties(device)  # `Device` would open the GPU for this
+    capability = properties["major"], properties["minor"]
+    trials = list_trials(list_all_needs(half_types(capability)) if again else needs, capability)
+    trials = [trial for trial in trials if trial.subject.removeprefix("way ") not in disabled]
+
+    def look_up() -> tuple[dict[str, TrialResult], list[Trial]]:
+        """Return the cached results, and the tests that must still run."""
+        names, cached = {trial.name for trial in trials}, None if again else load_verdict(gpu)
+        known = {f.name: f for f in (cached.findings if cached else ()) if f.name in names}
+        return known, [t for t in trials if not (t.name in known and known[t.name].is_final(place))]
+
+    results, missing = look_up()
+    if missing and is_open and get_current_stream().is_capturing():
+        raise BackendError(
+            f"{missing[0].name} has not been tested, which is impossible during a graph capture",
+            where="GPU self-test",
+            remedy="run the work once before capturing it",
+        )
+    if missing:
+        is_isolated = not is_open or any(trial.subject.startswith("way ") for trial in missing)
+        # A failure is confirmed without the lock: all ranks of a job would queue for it.
+        is_new = any(trial.name not in results for trial in missing)
+        with alone(gpu) if is_isolated and is_new else nullcontext():
+            results, missing = look_up()  # another rank may have run them meanwhile
+            done = [f for f in results.values() if f.is_final(place)]
+            for finding in _try_all(device, missing, done, disabled, is_isolated, is_open):
+                earlier = results.get(finding.name, finding).failed_on
+                failed_on = (*earlier, place) if finding.is_reproducible else ()
+                results[finding.name] = msgspec.structs.replace(finding, failed_on=failed_on)
+            if missing:
+                save_verdict(GpuVerdict(gpu, tuple(results.values())))
+    return GpuVerdict(gpu, tuple(results.values()))
 
 
-def _complete(device: int, earlier: GpuVerdict) -> GpuVerdict:
-    """Rerun the tests whose results in `earlier` are missing or unconfirmed, and cache them."""
-    place = locate_gpu(device)
-    findings = [finding for finding in earlier.findings if finding.is_final(place)]
-    failures = {finding.name: finding.failed_on for finding in earlier.findings}
-    for finding in _try_all(device, list(findings)):
-        failed_on = (*failures.get(finding.name, ()), place) if finding.is_reproducible else ()
-        findings.append(msgspec.structs.replace(finding, failed_on=failed_on))
-    verdict = GpuVerdict(earlier.gpu, tuple(findings))
-    save_verdict(verdict)
-    return verdict
-
-
-def _try_all(device: int, done: list[TrialResult]) -> Iterator[TrialResult]:
-    """Run all tests except `done`, restarting the subprocess if a test kills it."""
+def _try_all(
+    device: int,
+    trials: Sequence[Trial],
+    done: list[TrialResult],
+    disabled: Collection[str],
+    is_isolated: bool,
+    is_open: bool,
+) -> Iterator[TrialResult]:
+    """Run tests, restarting the subprocess if one kills it, and append the results to `done`."""
+    if is_isolated and trials:
+        logger.notice(f"testing kernels on GPU {device} (once per GPU model and software version)")
     for _ in range(RESTARTS):
-        process = _Trials(device, done)
-        for finding in process:
-            done.append(finding)
-            yield finding
-        if process.complete:
+        finished = {finding.name for finding in done}
+        remaining = [trial for trial in trials if trial.name not in finished]
+        if not remaining:
             return
+        avoided = [*disabled, *GpuVerdict("", tuple(done)).unused]
+        request = format_request(remaining, avoided, compiles=COMPILING not in finished)
+        try:
+            if is_isolated:
+                findings: Iterable[TrialResult] = _Trials(device, request)
+            else:
+                findings = _try_here(device, remaining, avoided)
+            for finding in findings:
+                done.append(finding)
+                if finding.name != COMPILING:
+                    yield finding
+        except BackendError as error:
+            if not (is_open or isinstance(error, ExclusiveGpuError)):
+                raise
+            is_isolated = False
     yield TrialResult(name="the GPU", problem=f"the self-test process crashed {RESTARTS} times")
 
 
-class _Trials:
-    """A subprocess that runs the GPU self-test. Iterating over it yields the test results."""
+def _try_here(device: int, trials: Sequence[Trial], disabled: Collection[str]) -> list[TrialResult]:
+    """Run tests in this process, on a stream that does not wait for the program's work."""
+    from cupy.cuda import Stream
 
-    def __init__(self, device: int, done: list[TrialResult]) -> None:
-        self.complete = False
-        skipped = [finding.name for finding in done]
-        skipped += [DISABLED + finding.name for finding in done if finding.reason]
+    from mpidl.backend.cupy_ops import CupyOps
+
+    with using_gpu(device), using_stream(Stream(non_blocking=True)):
+        ops = CupyOps(device)
+        ops.fast_paths.update(dict.fromkeys(disabled, False))
+        return [
+            TrialResult(name=trial.name, **run_trial(ops, trial, lambda **record: None))
+            for trial in trials
+        ]
+
+
+class _Trials:
+    """A subprocess that runs GPU self-tests. Iterating over it yields the test results."""
+
+    def __init__(self, device: int, request: str) -> None:
         self._process = subprocess.Popen(
-            [*COMMAND, str(device), *skipped],
+            [*COMMAND, str(device), request],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             stdin=subprocess.DEVNULL,
@@ -146,7 +207,6 @@ class _Trials:
             status = self._process.wait(PATIENCE)
             if status == BUSY:
                 raise ExclusiveGpuError("the GPU is in exclusive mode", where="GPU self-test")
-            self.complete = status == 0
             problem = "" if status in (0, AGAIN) else self._describe_exit(status)
         except (queue.Empty, subprocess.TimeoutExpired):
             problem = f"timed out after {PATIENCE:.0f} s"

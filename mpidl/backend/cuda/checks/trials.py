@@ -1,9 +1,9 @@
-"""The GPU self-test: `python -m mpidl.backend.cuda.checks.trials DEVICE [SKIPPED...]`.
+"""Runs GPU self-tests: `python -m mpidl.backend.cuda.checks.trials DEVICE REQUEST`.
 
-Every kernel and operation is compared with NumPy, and fast paths are timed against their fallbacks.
-The test runs in a separate process because a kernel may crash or hang, and an invalid memory access
-makes the device unusable for that process. It prints a JSON line before and after each test, so the
-parent knows which test failed.
+Kernels and operations are compared with NumPy, and fast paths are timed against their fallbacks.
+A separate process lets a run survive a test that crashes, hangs, or makes the device unusable by an
+invalid memory access. It prints a JSON line before and after each test, so the parent knows which
+test failed. `format_request` writes its argument.
 """
 
 from __future__ import annotations
@@ -12,31 +12,29 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
-from functools import partial
+from copy import copy
 from itertools import product
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, OPERATIONS, GpuFastPath
+from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, OPERATIONS
+from mpidl.backend.cuda.checks.needs import KernelVariant, Trial
 from mpidl.backend.cuda.checks.verdict import COMPILING
-from mpidl.backend.examples import CASES
-from mpidl.backend.examples.compare import Draw, gap, stores_halves, try_kernel
+from mpidl.backend.examples.compare import Draw, gap, try_kernel
 from mpidl.backend.examples.operations import ExampleInputs, Operation
-from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
 
 MARK = "TRIAL "
-DISABLED = "disabled "  # prefix of a skipped fast path that has failed, so other tests avoid it
 AGAIN = 3  # exit status: the CUDA context is broken, so the remaining tests need a new process
 BUSY = 4  # exit status: the GPU is in exclusive mode, and another process has it
 UNAVAILABLE = 46  # cudaErrorDevicesUnavailable
 DRAWS: tuple[Draw, ...] = ((10, 20, 3, 0), (69, 33, 4, 1), (400, 70, 5, 2))
 LARGE = 64  # size multiplier for timed operations
-Trial = Callable[[], dict[str, Any]]
+Report = Callable[..., None]  # takes the fields of a record, as `say` does
 
 
 def say(**record: Any) -> None:
@@ -44,33 +42,15 @@ def say(**record: Any) -> None:
     print(MARK + json.dumps(record), flush=True)
 
 
-class KernelVariant(NamedTuple):
-    """A dtype and compile options with which the self-test runs a kernel.
+def format_request(trials: Sequence[Trial], disabled: Iterable[str], *, compiles: bool) -> str:
+    """Return the argument with which the process runs `trials`.
 
-    Attributes:
-        tf32: Whether float32 operands are rounded to TF32.
-        large_tiles: Whether to use the tiles of large convolutions.
-        long_indices: Whether to use the 64-bit indices of very large arrays.
+    Args:
+        disabled: The fast paths that have failed, which the other tests must avoid.
+        compiles: Whether to compile all kernels in parallel first.
     """
-
-    dtype: np.dtype[Any]
-    tf32: bool = False
-    large_tiles: bool = False
-    long_indices: bool = False
-
-
-def list_variants(ops: Any, path: GpuFastPath | None = None) -> list[KernelVariant]:
-    """Return the kernel variants to test for the fast path `path`, or for any kernel if None."""
-    single = np.dtype(np.float32)
-    dtypes = single, *(() if path is not None and path.single else ops.half_types)
-    variants = [KernelVariant(dtype) for dtype in dtypes]
-    if path is not None and path.capability >= (8, 0) and not path.single:  # tensor-core kernels
-        variants[0] = KernelVariant(single, tf32=True)  # full precision is a separate fast path
-        if "conv" in path.families:
-            variants += [variant._replace(large_tiles=True) for variant in variants]
-    if path is None or path.families:
-        variants.append(KernelVariant(dtypes[-1], long_indices=True))
-    return variants
+    rows = [(subject, variant.dtype.name, *variant[1:]) for subject, variant in trials]
+    return json.dumps([rows, list(disabled), compiles])
 
 
 def _configure(ops: Any, variant: KernelVariant, compile_kernel: Any = None) -> Any:
@@ -81,11 +61,11 @@ def _configure(ops: Any, variant: KernelVariant, compile_kernel: Any = None) -> 
     if compile_kernel is not None:
         launcher.function = compile_kernel  # type: ignore[method-assign]
     ops = ops.with_launcher(launcher)
-    ops.tf32, ops.large_tiles = variant.tf32, variant.large_tiles
+    ops.tf32 = variant.tf32
     return ops
 
 
-def _list_compilations(ops: Any) -> list[tuple[Any, ...]]:
+def _list_compilations(ops: Any, trials: Sequence[Trial]) -> list[tuple[Any, ...]]:
     """List the CUDA modules that the tests need, as arguments for `KernelLauncher.function`."""
     needed: dict[tuple[Any, ...], str] = {}
 
@@ -93,21 +73,30 @@ def _list_compilations(ops: Any) -> list[tuple[Any, ...]]:
         needed.setdefault((KERNELS[name].family, *options), name)
         return lambda *args: None
 
-    for name, kernel in KERNELS.items():
-        if CUDA in kernel.backends and not kernel.constants:
-            for variant in list_variants(ops):
-                record(name, variant.dtype, "-DIDX=i64" if variant.long_indices else "-DIDX=int")
-    for path in FAST_PATHS.values():
-        if path.families and ops.capability >= path.capability:
-            for variant in list_variants(ops, path):
-                make = ExampleInputs(_configure(ops, variant, record), variant.dtype)
-                for operation in (path.trial, *path.others):
-                    operation(make, 1)()
+    for subject, variant in trials:
+        kind, _, name = subject.partition(" ")
+        if kind == "kernel":
+            launched = (KERNELS[name].passes or (name,))[0]
+            if not KERNELS[launched].constants:
+                index = "-DIDX=i64" if variant.long_indices else "-DIDX=int"
+                record(launched, variant.dtype, index)
+        elif kind == "way" and FAST_PATHS[name].kernels:
+            for operation, device in _list_workloads(_configure(ops, variant, record), name):
+                operation(ExampleInputs(device, variant.dtype), 1)()
     return [(name, *options) for (_, *options), name in needed.items()]
 
 
-def compile_all(ops: Any) -> dict[str, Any]:
-    """Compile all kernel variants in parallel, which would take minutes sequentially.
+def _list_workloads(ops: Any, name: str) -> list[tuple[Operation, Any]]:
+    """Return the operations of a fast path, each with a copy of `ops` that has certain tiles."""
+    path, devices = FAST_PATHS[name], [ops]
+    if "conv" in path.families and not path.single:
+        devices.append(copy(ops))
+        devices[1].large_tiles = True
+    return list(product((path.trial, *path.others), devices))
+
+
+def compile_all(ops: Any, trials: Sequence[Trial]) -> None:
+    """Compile the kernels of `trials` in parallel, which can take minutes sequentially.
 
     CuPy caches the results. Compile errors are ignored here and reappear in the kernel's test.
     """
@@ -119,35 +108,33 @@ def compile_all(ops: Any) -> dict[str, Any]:
         os.sched_setaffinity(0, range(os.cpu_count() or 1))
     cores = len(os.sched_getaffinity(0))  # a cgroup can allow fewer
     with ThreadPoolExecutor(cores, initializer=Device(ops.device).use) as pool:
-        compiled = [pool.submit(KernelLauncher().function, *how) for how in _list_compilations(ops)]
-        for _ in as_completed(compiled):
+        modules = _list_compilations(ops, trials)
+        for _ in as_completed([pool.submit(KernelLauncher().function, *how) for how in modules]):
             say(begin=COMPILING)  # heartbeat that resets the parent's timeout
-    return {}
 
 
-def trials(ops: Any) -> Iterator[tuple[str, Trial]]:
-    """Yield the name and function of every test, simplest first."""
-    yield COMPILING, partial(compile_all, ops)
-    for name in sorted(CASES):
-        if CUDA in KERNELS[name].backends or KERNELS[name].passes:
-            yield f"kernel {name}", partial(_try_kernel, ops, name)
-    for name, operation in OPERATIONS.items():
-        yield name, partial(_try_operation, ops, operation)
-    for name, path in FAST_PATHS.items():
-        if ops.capability >= path.capability:
-            yield f"way {name}", partial(_try_fast_path, ops, name, path)
+def run_trial(ops: Any, trial: Trial, report: Report) -> dict[str, Any]:
+    """Run one test, and return the fields of its `TrialResult`, also if it raises an error."""
+    from cupy.cuda import compiler
 
-
-def _try_kernel(ops: Any, name: str) -> dict[str, Any]:
-    """Test a kernel in each dtype that it supports, and with 64-bit indices."""
-    gaps = []
-    for variant in list_variants(ops):
-        if not stores_halves(name) and variant.long_indices:
-            variant = variant._replace(dtype=np.dtype(np.float32))
-        if stores_halves(name) or variant.dtype == np.float32:
-            device = _configure(ops, variant)
-            gaps += [try_kernel(device, name, variant.dtype, draw) for draw in DRAWS]
-    return {"gap": max(gaps)}
+    kind, _, name = trial.subject.partition(" ")
+    try:
+        if kind == "kernel":
+            device, dtype = _configure(ops, trial.variant), trial.variant.dtype
+            result: dict[str, Any] = {
+                "gap": max(try_kernel(device, name, dtype, draw) for draw in DRAWS)
+            }
+        elif kind == "way":
+            result = _try_fast_path(ops, name, trial, report)
+        else:
+            result = _try_operation(ops, OPERATIONS[trial.subject][1], trial.variant)
+    except Exception as error:
+        lines = str(error).strip().splitlines() or [""]
+        problem = f"{type(error).__name__}: {lines[0]}"[:300]
+        result = {"problem": problem, "compiles": not isinstance(error, compiler.CompileException)}
+    if kind == "way" and ("problem" in result or not result["gap"] <= 1):
+        ops.fast_paths[name] = False
+    return result
 
 
 def _compare(ops: Any, operation: Operation, variant: KernelVariant) -> float:
@@ -167,29 +154,30 @@ def _size(dtype: Any) -> int:
     return int(np.dtype(dtype).itemsize)
 
 
-def _try_operation(ops: Any, operation: Operation) -> dict[str, Any]:
+def _try_operation(ops: Any, operation: Operation, variant: KernelVariant) -> dict[str, Any]:
     """Test an operation with all fast paths disabled."""
     fast_paths = dict(ops.fast_paths)
     ops.fast_paths.update(dict.fromkeys(fast_paths, False))
     try:
-        return {"gap": max(_compare(ops, operation, variant) for variant in list_variants(ops))}
+        return {"gap": _compare(ops, operation, variant)}
     finally:
         ops.fast_paths.update(fast_paths)
 
 
-def _try_fast_path(ops: Any, name: str, path: GpuFastPath) -> dict[str, Any]:
+def _try_fast_path(ops: Any, name: str, trial: Trial, report: Report) -> dict[str, Any]:
     """Compare a fast path with NumPy, and time it against its fallback."""
+    path, variant = FAST_PATHS[name], trial.variant
     if missing := [other for other in path.needs if not ops.fast_paths[other]]:
         return {"problem": f"it needs {missing[0]}"}
     ops.fast_paths[name] = True
     gaps = []
-    for variant, operation in product(list_variants(ops, path), (path.trial, *path.others)):
-        say(begin=f"way {name}")  # heartbeat
-        gaps.append(_compare(ops, operation, variant))
+    for operation, device in _list_workloads(ops, name):
+        report(begin=trial.name)  # heartbeat
+        gaps.append(_compare(device, operation, variant))
     result: dict[str, Any] = {"gap": max(gaps)}
-    if not path.timed:
+    seconds, dtype = [], np.dtype(np.float32) if path.single else ops.half_types[-1]
+    if not path.timed or variant != KernelVariant(dtype):
         return result
-    seconds, dtype = [], np.float32 if path.single else ops.half_types[-1]
     for ops.fast_paths[name] in (True, False):
         seconds.append(measure(ops, path.trial(ExampleInputs(ops, dtype, dtype), LARGE)))
     ops.fast_paths[name] = True
@@ -209,9 +197,9 @@ def measure(ops: Any, work: Callable[[], Any], rounds: int = 7) -> float:
     return sorted(taken)[rounds // 2]
 
 
-def run(device: int, skipped: frozenset[str]) -> int:
-    """Run all tests except `skipped` on a device, and return the exit status."""
-    from cupy.cuda import compiler, runtime
+def run(device: int, request: str) -> int:
+    """Run the tests of a request on a device, and return the exit status."""
+    from cupy.cuda import runtime
 
     from mpidl.backend.cupy_ops import CupyOps
 
@@ -224,26 +212,18 @@ def run(device: int, skipped: frozenset[str]) -> int:
             return BUSY
         raise
     say(end="start")
-    ops.fast_paths.update(
-        {name: False for name in FAST_PATHS if f"{DISABLED}way {name}" in skipped}
-    )
-    for name, trial in trials(ops):
-        if name in skipped:
-            continue
-        say(begin=name)
-        try:
-            result = trial()
-        except Exception as error:
-            lines = str(error).strip().splitlines() or [""]
-            result = {
-                "problem": f"{type(error).__name__}: {lines[0]}"[:300],
-                "compiles": not isinstance(error, compiler.CompileException),
-            }
-        say(end=name, **result)
+    rows, disabled, compiles = json.loads(request)
+    trials = [Trial(subject, KernelVariant(np.dtype(name), *rest)) for subject, name, *rest in rows]
+    ops.fast_paths.update(dict.fromkeys(disabled, False))
+    if compiles:
+        say(begin=COMPILING)
+        compile_all(ops, trials)
+    for trial in trials:
+        say(begin=trial.name)
+        result = run_trial(ops, trial, say)
+        say(end=trial.name, **result)
         if "problem" in result and not _is_usable(ops):
             return AGAIN
-        if name.startswith("way ") and ("problem" in result or not result["gap"] <= 1):
-            ops.fast_paths[name.removeprefix("way ")] = False
     return 0
 
 
@@ -257,4 +237,4 @@ def _is_usable(ops: Any) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(run(int(sys.argv[1]), frozenset(sys.argv[2:])))
+    sys.exit(run(int(sys.argv[1]), sys.argv[2]))

@@ -12,7 +12,8 @@ import os
 import platform
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """The result of one GPU self-test.
 
     Attributes:
-        name: The kernel, operation or fast path that was tested.
+        name: What was tested; see `Trial.name`.
         gap: Error against NumPy as a multiple of the rounding tolerance. Above 1 is a failure.
         seconds: Run time with the fast path, or 0 if it was not timed.
         without: Run time in seconds with the fallback.
@@ -52,6 +53,11 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     failed_on: tuple[str, ...] = ()
 
     @property
+    def subject(self) -> str:
+        """The name without the kernel variant."""
+        return self.name.partition(" (")[0]
+
+    @property
     def is_reproducible(self) -> bool:
         """Whether the test failed by a wrong result, a compile error or being too slow.
 
@@ -67,7 +73,7 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
         the same model.
         """
         is_confirmed = self.failed_on.count(gpu) > 1 or len(set(self.failed_on)) > 1
-        return not self.reason or is_confirmed or self.name == COMPILING
+        return not self.reason or is_confirmed
 
     @property
     def reason(self) -> str:
@@ -82,7 +88,7 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All self-test results of one GPU.
+    """Self-test results of one GPU.
 
     Attributes:
         gpu: Description of the GPU, its driver and the tested software versions.
@@ -95,7 +101,7 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def unused(self) -> dict[str, str]:
         """The fast paths that must be disabled, each with the reason."""
         disabled = {}
-        reasons = {finding.name: finding.reason for finding in self.findings if finding.reason}
+        reasons = {finding.subject: finding.reason for finding in self.findings if finding.reason}
         for name, path in FAST_PATHS.items():
             tests = [f"way {name}", *(f"kernel {kernel}" for kernel in path.kernels)]
             if reason := next((reasons[trial] for trial in tests if trial in reasons), ""):
@@ -106,11 +112,14 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def problem(self) -> str:
         """The first failed test that has no fallback implementation, or "" if the GPU is usable."""
         spared = {f"kernel {kernel}" for path in FAST_PATHS.values() for kernel in path.kernels}
-        spared |= {f"way {name}" for name in FAST_PATHS} | {COMPILING}
+        spared |= {f"way {name}" for name in FAST_PATHS}
         for finding in self.findings:
-            if finding.reason and finding.name not in spared:
+            if finding.reason and finding.subject not in spared:
                 return f"{finding.name} fails on it ({finding.reason})"
         return ""
+
+
+_unsaved: dict[str, GpuVerdict] = {}  # by identity
 
 
 def identity(device: int) -> str:
@@ -147,6 +156,7 @@ def _read_version(read: Callable[[], object]) -> object:
         return "missing"
 
 
+@cache
 def _digest_of_kernels() -> str:
     digest = hashlib.sha256()
     for family in kernels.cuda_families():
@@ -162,6 +172,8 @@ def verdict_path(gpu: str) -> Path:
 
 def load_verdict(gpu: str) -> GpuVerdict | None:
     """Return the cached results of a GPU, or None if they are missing or invalid."""
+    if gpu in _unsaved:
+        return _unsaved[gpu]
     try:
         cached = decode_json(verdict_path(gpu).read_bytes(), GpuVerdict)
     except (OSError, *UNDECODABLE):
@@ -170,9 +182,16 @@ def load_verdict(gpu: str) -> GpuVerdict | None:
 
 
 def save_verdict(verdict: GpuVerdict) -> None:
-    """Cache the results of a GPU, ignoring an unwritable cache directory."""
-    with suppress(OSError):
+    """Add results to the cache of a GPU, or keep them in memory if it cannot be written."""
+    earlier = load_verdict(verdict.gpu) or verdict
+    findings = {finding.name: finding for finding in (*earlier.findings, *verdict.findings)}
+    verdict = GpuVerdict(verdict.gpu, tuple(findings.values()))
+    try:
         write_file(verdict_path(verdict.gpu), msgspec.json.format(msgspec.json.encode(verdict)))
+    except OSError:
+        _unsaved[verdict.gpu] = verdict
+    else:
+        _unsaved.pop(verdict.gpu, None)
 
 
 @contextmanager
