@@ -27,6 +27,7 @@ from mpidl.assembly.prediction import doubt_pairing
 from mpidl.assembly.python_state import load_python_state, python_state_of
 from mpidl.assembly.units import warn_of_unresolved_labels
 from mpidl.backend import Ops
+from mpidl.backend.select import falling_back_to_cpu
 from mpidl.base.log import logger
 from mpidl.base.usercode.code import SHIPPED, is_code
 from mpidl.base.usercode.module_call import ModuleCall
@@ -236,6 +237,7 @@ class LoadedRun(LoadedModel):
 
     has_run = True
 
+    @falling_back_to_cpu
     def __init__(
         self,
         path: Path,

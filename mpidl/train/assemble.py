@@ -51,6 +51,7 @@ from mpidl.assembly.normalization import keep_pretrained_normalization
 from mpidl.assembly.size_notes import note_size_limits
 from mpidl.assembly.units import warn_of_unresolved_labels
 from mpidl.backend import Ops
+from mpidl.backend.select import falling_back_to_cpu
 from mpidl.base.log import logger
 from mpidl.base.messages import list_names
 from mpidl.base.usercode.code import is_code
@@ -217,7 +218,9 @@ def _assemble_all(
     RunFeatures(config).check(describe_encryption(context), agreed=True)
     data, has_step = open_data(config, context, saved)
     division = _divide_ranks(config, context)
-    with kernels_of_run(config, context):
+
+    @falling_back_to_cpu
+    def build() -> Parts:
         name, tf32 = config.backend.name, bool(config.backend.tf32)
         make_task = None
         if not has_step:
@@ -228,6 +231,9 @@ def _assemble_all(
         return assemble_on(
             config, data, division, ops, observers, build_strategy, has_step=has_step, saved=saved
         )
+
+    with kernels_of_run(config, context):
+        return build()
 
 
 def assemble_on(
