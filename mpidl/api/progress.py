@@ -80,9 +80,13 @@ class NotebookProgress(Observer):
     def run_started(self, start: RunStart) -> None:
         self._total, self._seen = start.total_samples, start.seen
 
+    @property
+    def _step_interval(self) -> int:
+        return 0
+
     def step_finished(self, record: StepRecord) -> None:
         """Update the progress bar, at most once every `SECONDS`."""
-        self._seen += record.samples
+        self._seen = max(self._seen, record.totals.seen)
         if time.monotonic() - self._shown < SECONDS:
             return
         share = min(1.0, self._seen / max(1, self._total))

@@ -96,11 +96,15 @@ class EpochAverage:
     def __init__(self, task: Task) -> None:
         self.task = task
         self._terms: dict[str, tuple[float, float]] = {}
-        self.seen = self._average(math.nan, 0.0, 0)
+        self._loss = math.nan
+        self._accuracy = 0.0
+        self._samples = 0
 
-    def _average(self, loss: float, accuracy: float, samples: int) -> Evaluation:
-        metrics = step_metrics(self.task, accuracy, self._terms)
-        return Evaluation(loss, samples, metrics, self.task.score(loss, metrics))
+    @property
+    def seen(self) -> Evaluation:
+        """The averages so far."""
+        metrics = step_metrics(self.task, self._accuracy, self._terms)
+        return Evaluation(self._loss, self._samples, metrics, self.task.score(self._loss, metrics))
 
     def add(
         self, loss: float, correct: float, count: int, *, first: bool, terms: TermSums | None = None
@@ -118,14 +122,13 @@ class EpochAverage:
         for name, (total, weight) in (terms or {}).items():
             old_total, old_weight = self._terms.get(name, (0.0, 0.0))
             self._terms[name] = old_total + total, old_weight + weight
-        before = 0 if first else self.seen.samples
-        samples = before + count
+        before = 0 if first else self._samples
+        self._samples = samples = before + count
         if not samples:
-            self.seen = self._average(math.nan, 0.0, 0)
+            self._loss, self._accuracy = math.nan, 0.0
             return
-        total_loss = (self.seen.loss * before if before else 0.0) + loss
-        total_correct = self.seen.metrics.get("accuracy", 0.0) * before + correct
-        self.seen = self._average(total_loss / samples, total_correct / samples, samples)
+        self._loss = ((self._loss * before if before else 0.0) + loss) / samples
+        self._accuracy = (self._accuracy * before + correct) / samples
 
     def epoch_means(self) -> dict[str, float]:
         """Return the means of the metrics that are reported once per epoch."""
@@ -154,9 +157,9 @@ class EpochAverage:
         except UNDECODABLE as error:
             what = f"cannot read the epoch's running metrics from the checkpoint: {error}"
             raise CheckpointError(what, remedy="use an earlier checkpoint") from error
-        loss = state.take_number("loss", math.nan)
-        accuracy = state.take_number("accuracy", 0.0)
-        self.seen = self._average(loss, accuracy, int(state.take_number("samples", 0)))
+        self._loss = state.take_number("loss", math.nan)
+        self._accuracy = state.take_number("accuracy", 0.0)
+        self._samples = int(state.take_number("samples", 0))
 
 
 def step_metrics(task: Task, accuracy: float, terms: TermSums | None = None) -> dict[str, float]:

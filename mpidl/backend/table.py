@@ -108,6 +108,20 @@ OPTIM: dict[str, Kernel] = {
         each(),
         (PLAIN, CUDA),
     ),
+    "gather_step": Kernel(
+        "bursts",
+        "scalars:real(8) table:float64 cursor:int64(1) inputs:float64(width) order:int32 "
+        "all_x:uint8 all_y:uint8 x:uint8(rows*x_bytes) y:uint8(rows*y_bytes) width:size "
+        "offset:size rows:size x_bytes:size y_bytes:size threads:size",
+        each("threads"),
+        (PLAIN, CUDA),
+    ),
+    "record_step": Kernel(
+        "bursts",
+        f"local:real(8) sums:real(8) {_HELD} outcomes:float64 cursor:int64(1)",
+        each(),
+        (PLAIN, CUDA),
+    ),
     "controlled_sgd": Kernel(
         "optim",
         f"p:real(n) g:real(n) v:real(n) {_CONTROL} n:size momentum:number weight_decay:number "

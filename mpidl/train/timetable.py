@@ -109,6 +109,18 @@ class Timetable:
         return min(self.plan.next_pause(self._run.position.step), self.last_step)
 
     @property
+    def next_evaluation(self) -> int:
+        """The next step after which the run evaluates, or ends."""
+        plan, step = self.plan, self._run.position.step
+        return min(plan.config.train.next_validation(step, plan.validation_steps), self.last_step)
+
+    @property
+    def next_checkpoint(self) -> int:
+        """The next step after which a checkpoint is planned."""
+        step = self._run.position.step
+        return min(step + every - step % every for every in self.plan.checkpoint_intervals)
+
+    @property
     def has_steps_left(self) -> bool:
         """Whether training continues, unless a signal stops it."""
         return self._run.position.step < self.last_step and not self._run.callbacks.has_failed

@@ -356,6 +356,20 @@ def step_control(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     return [sums, squares, np.array([0.1, float(n % 2)]), state, control(k), 0.9, 0.99, 4 * (k % 2)]
 
 
+def gather_step(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    """Generate the second of two steps, with rows that are copied in units of 1, 4 or 16 bytes."""
+    sizes = m * 4 ** (k % 3), 4 * k
+    table = np.column_stack([g.integers(0, 9, (2, 13)), [0, n]]).astype(np.float64)
+    order = g.integers(0, 7, 2 * n + k, np.int32)
+    arrays = [g.integers(0, 256, rows * size, np.uint8) for rows in (7, n) for size in sizes]
+    step = normal(g, 8), table, np.array([1]), np.zeros(13), order
+    return [*step, *arrays, 13, k, n, *sizes, n + 13]
+
+
+def record_step(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [*normals(g, 8, 8), g.random(4), np.zeros((k + 1, 20)), np.array([k])]
+
+
 def parts_of_slots(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     first = np.concatenate([[0], np.sort(g.integers(0, n * m + 1, k))])
     return [normal(g, n * m), first, normal(g, k), k]
@@ -481,6 +495,8 @@ CASES: dict[str, Case] = {
     "adam_direction": adam_direction,
     "sparse_sgd": sparse_sgd,
     "step_control": step_control,
+    "gather_step": gather_step,
+    "record_step": record_step,
     "controlled_sgd": controlled_sgd,
     "controlled_adam": controlled_adam,
     "controlled_direction": controlled_direction,

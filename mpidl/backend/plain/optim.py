@@ -105,6 +105,39 @@ def step_control(
     held[:] = updates, halted, scale, good
 
 
+def gather_step(
+    scalars: NDArr,
+    table: NDArr,
+    cursor: NDArr,
+    inputs: NDArr,
+    order: NDArr,
+    all_x: NDArr,
+    all_y: NDArr,
+    x: NDArr,
+    y: NDArr,
+    width: int,
+    offset: int,
+    rows: int,
+    x_bytes: int,
+    y_bytes: int,
+    threads: int,
+) -> None:
+    """Gather the inputs and a micro-batch of a step in a burst; see kernels/cuda/bursts.cu."""
+    step = table.reshape(-1, width + 1)[cursor[0]]
+    chosen = order[int(step[width]) + offset :][:rows]
+    x.reshape(rows, x_bytes)[...] = all_x.reshape(-1, x_bytes)[chosen]
+    y.reshape(rows, y_bytes)[...] = all_y.reshape(-1, y_bytes)[chosen]
+    inputs[...] = step[:width]
+    scalars[2:7] = step[2:7]
+
+
+def record_step(local: NDArr, sums: NDArr, held: NDArr, outcomes: NDArr, cursor: NDArr) -> None:
+    """Append the results of a step in a burst to `outcomes`, and advance `cursor`."""
+    row = np.concatenate([local, sums, held])
+    outcomes.reshape(-1, row.size)[cursor[0]] = row
+    cursor += 1
+
+
 def controlled_sgd(
     p: NDArr,
     g: NDArr,

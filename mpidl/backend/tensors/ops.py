@@ -214,6 +214,12 @@ class TorchOps(DeviceOptimOps, Ops):
 
         return read
 
+    def is_memory_tight(self) -> bool:
+        if not self.memory:
+            return False
+        free, total = device_module(self.device).mem_get_info(self.device)
+        return bool(2 * free < total)
+
     def synchronize(self) -> None:
         if self.device.type != "cpu":
             device_module(self.device).synchronize(self.device)

@@ -393,6 +393,19 @@ def read_memory_limit(root: Path = Path("/")) -> int:
     return min(limits)
 
 
+def _read_kibibytes(file: str, key: str) -> int:
+    return int(Path(file).read_text().partition(f"{key}:")[2].split()[0]) << 10
+
+
+def free_host_memory(local_ranks: int) -> int:
+    """Estimate the bytes that this node's ranks may still allocate; 0 if that is unknown."""
+    try:
+        used = local_ranks * _read_kibibytes("/proc/self/status", "VmRSS")
+        return min(_read_kibibytes("/proc/meminfo", "MemAvailable"), read_memory_limit() - used)
+    except (OSError, LookupError, ValueError):
+        return 0
+
+
 def choose_window(sampler: LaneSampler, reader: Reader | Mixture) -> None:
     """Give a sampler the window that the default settings of a run would give it.
 

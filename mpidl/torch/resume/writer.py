@@ -24,7 +24,7 @@ from mpidl.checkpoint import Snapshot, Writing, begin_writing
 from mpidl.checkpoint.snapshot.pieces import ALIGNMENT
 from mpidl.comm import objects
 from mpidl.comm.context import Context
-from mpidl.data.loading.training import read_memory_limit
+from mpidl.data.loading.training import free_host_memory
 from mpidl.torch.resume.group import GlooCommunicator
 
 SMALL = 1 << 20  # bytes of a checkpoint that is not worth a thread
@@ -32,19 +32,6 @@ HEADROOM = 0.5  # the fraction of the free memory that the copies of a node's ra
 THREAD_NAME = "mpidl-commit"
 NAP = 0.002  # seconds
 _unraised: set[str] = set()  # the messages of deferred errors
-
-
-def _read_kibibytes(file: str, key: str) -> int:
-    return int(Path(file).read_text().partition(f"{key}:")[2].split()[0]) << 10
-
-
-def free_host_memory(local_ranks: int) -> int:
-    """Estimate the bytes that this node's ranks may still allocate; 0 if that is unknown."""
-    try:
-        used = local_ranks * _read_kibibytes("/proc/self/status", "VmRSS")
-        return min(_read_kibibytes("/proc/meminfo", "MemAvailable"), read_memory_limit() - used)
-    except (OSError, LookupError, ValueError):
-        return 0
 
 
 def fits_safely(size: int, context: Context) -> bool:

@@ -278,6 +278,10 @@ class CallbackRunner(Observer):
         self.agree()
         self.raise_failure()
 
+    @property
+    def _step_interval(self) -> int | None:
+        return None if "on_step_end" in self.hooks else 0
+
     def step_finished(self, record: StepRecord) -> None:
         """Call `on_step_end`."""
         if "on_step_end" in self.hooks:

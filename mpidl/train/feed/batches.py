@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -10,11 +11,15 @@ from typing import TYPE_CHECKING, Any
 from mpidl.assembly.inputs import Inputs
 from mpidl.base.usercode.python_state import PythonState
 from mpidl.comm.context import Context
+from mpidl.comm.objects import largest
 from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.loading.loader import endless_batches
+from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.step import passes_per_rank
+from mpidl.train.feed.resident import ResidentSamples, has_fixed_inputs
 from mpidl.train.step.engine import MicroBatch, StepBatch
 
 if TYPE_CHECKING:
@@ -35,7 +40,7 @@ class Feed:
         ranks: If set, and if the forward or backward pass contains collectives, these ranks check
             after each read whether the read failed on any of them. This costs one small collective
             per step.
-        staged: The dataset indices of each of this rank's micro-batches in the current step.
+        resident: The converted samples, once all ranks keep them.
     """
 
     loader: Loader
@@ -44,7 +49,9 @@ class Feed:
     micro_batches: int
     augmented: AugmentedInputs | None = None
     ranks: Context | None = None
-    staged: list[Any] = field(default_factory=list, init=False)
+    resident: ResidentSamples | None = field(default=None, init=False)
+    _staged: tuple[Any, Indices, list[int]] | None = field(default=None, init=False)
+    _cuts: dict[int, list[int]] = field(default_factory=dict, init=False)  # by batch size
 
     def __post_init__(self) -> None:
         if self.augmented is not None:
@@ -54,6 +61,14 @@ class Feed:
 
             if isinstance(self.inputs.task, Rollout):
                 self.loader.frames = self.inputs.task.choose_frames()
+
+    @property
+    def staged(self) -> list[Indices]:
+        """The dataset indices of each of this rank's micro-batches in the current step."""
+        if self._staged is None:
+            return []
+        pieces, rows, cuts = self._staged
+        return [sample_numbers(pieces, rows[low:high]) for low, high in pairwise(cuts)]
 
     @property
     def local_micro_batches(self) -> int:
@@ -69,10 +84,22 @@ class Feed:
         return (model.needs_collective and not is_alone) or model.parameters.gathers_in_passes
 
     @property
-    def _counts_passes(self) -> bool:
-        """Whether the model has state, such as a counter, that every rank must update each step."""
+    def runs_empty(self) -> bool:
+        """Whether this rank runs empty micro-batches, also for a counter that the model updates."""
         holders = (layer for layer in self.inputs.model.walk() if isinstance(layer, PythonState))
-        return self.local_micro_batches == 1 and any(layer.counts_passes for layer in holders)
+        counts = self.local_micro_batches == 1 and any(layer.counts_passes for layer in holders)
+        return self.stages_empty or counts
+
+    def make_resident(self, context: Context) -> None:
+        """Convert the cached samples once, if they are fixed and fit on all ranks. Collective."""
+        resident = None
+        is_plain = type(self) is Feed and self.augmented is None and self.inputs.rows is None
+        if is_plain and has_fixed_inputs(self.loader, self.inputs):
+            # The error of an invalid sample recurs in the step that streams it.
+            with suppress(Exception):
+                resident = ResidentSamples(self.loader, self.inputs, context.local_size)
+        if not largest(context.comm, resident is None):
+            self.resident = resident
 
     def divide(self, borders: tuple[int, ...]) -> None:
         """Set how many samples of the global batch each rank gets, from the next epoch. Collective.
@@ -87,14 +114,38 @@ class Feed:
     def draw_as(self, sampler: LaneSampler) -> None:
         """Replace the sampler, from the next call of `epoch` on."""
         self.sampler = self.loader.sampler = sampler
+        self.resident = None
+        self._cuts.clear()
 
     def epoch(self, epoch: int, first_step: int = 0) -> Generator[StepBatch]:
         """Yield the batches of `epoch`, starting at `first_step`."""
-        batches = self.loader.epoch(epoch, first_step)
-        if self.ranks is not None and self.stages_empty:
-            batches = _read_together(batches, self.ranks)
-        for batch in batches:
-            yield self._prepare(batch)
+        if self.resident is None:
+            batches = self.loader.epoch(epoch, first_step)
+            if self.ranks is not None and self.stages_empty:
+                batches = _read_together(batches, self.ranks)
+            for batch in batches:
+                yield self._prepare(batch)
+                first_step += 1
+                if self.resident is not None:
+                    break
+        if self.resident is not None:
+            window = self.resident.draw(epoch)
+            for step, rows in enumerate(window.rows[first_step:], first_step):
+                COLLECTOR.step()
+                self._staged = window.pieces, rows, self.find_cuts(step)
+                yield StepBatch(self._gather(rows, step), len(rows), self.sampler.count(step))
+
+    def find_cuts(self, step: int) -> list[int]:
+        """Return the offsets of the micro-batches of a step of resident samples."""
+        count = self.sampler.count(step)
+        if count not in self._cuts:
+            self._cuts[count] = self.sampler.cuts(step, self.micro_batches)
+        return self._cuts[count]
+
+    def _gather(self, rows: Indices, step: int) -> Iterator[MicroBatch | None]:
+        assert self.resident is not None
+        for low, high in pairwise(self.find_cuts(step)):
+            yield self.resident.gather(rows[low:high]) if low < high or self.runs_empty else None
 
     def endless(
         self, first_step: int, epochs: int, *, with_empty: bool = False
@@ -109,9 +160,9 @@ class Feed:
 
     def _stage(self, batch: Batch) -> Iterator[MicroBatch | None]:
         cuts = self.sampler.cuts(batch.step, self.micro_batches, batch.epoch)
-        self.staged = [batch.samples[low:high] for low, high in pairwise(cuts)]
+        self._staged = batch.pieces, batch.rows, cuts
         for low, high in pairwise(cuts):
-            if low == high and not (self.stages_empty or self._counts_passes):
+            if low == high and not self.runs_empty:
                 yield None
             elif self.augmented is not None:
                 yield self.augmented.stage(batch, low, high)

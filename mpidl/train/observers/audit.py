@@ -96,6 +96,10 @@ class AuditObserver(Observer):
             self._add_file("checkpoint.loaded", start.resumed, details={"step": start.step})
         self._journal.sign_head()
 
+    @property
+    def _step_interval(self) -> int:
+        return 0
+
     def step_finished(self, record: StepRecord) -> None:
         """Record the ranks whose gradients the strategy has newly excluded (quarantined)."""
         if len(self._quarantined) == self._logged_ranks:

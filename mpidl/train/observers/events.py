@@ -240,6 +240,15 @@ class Observer:
     """
 
     @property
+    def _step_interval(self) -> int | None:
+        """The steps of a burst that `step_finished` needs: multiples of this number; 0 for none.
+
+        It also gets the last step of each burst. None prevents bursts, for an observer that reads
+        the state after each step.
+        """
+        return None
+
+    @property
     def stop_requested(self) -> bool:
         """Whether this rank requests a stop. All ranks then stop at the same step."""
         return False

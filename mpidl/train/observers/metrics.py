@@ -67,6 +67,10 @@ class MetricsObserver(Observer):
         if start.step:
             self._add("resume", start.step, {"ranks": start.ranks})
 
+    @property
+    def _step_interval(self) -> int:
+        return self._every
+
     def step_finished(self, record: StepRecord) -> None:
         """Write the first step and every `log_every`-th step."""
         if not math.isfinite(record.loss):  # JSON has no NaN; the next record counts the skip
@@ -84,7 +88,7 @@ class MetricsObserver(Observer):
         values["lr"] = record.lr
         values.setdefault("samples", record.samples)  # a custom step may log that name
         spent = self._spent(record.step, often=True)
-        self._add("step", record.step, values | spent | asdict(record.totals))
+        self._add("step", record.step, values | spent | vars(record.totals))
 
     def recovered(self, record: Recovery) -> None:
         values = {"lost": record.lost, "ranks": record.ranks, "seconds": record.seconds}
@@ -126,6 +130,10 @@ class ProgressObserver(Observer):
 
     def run_started(self, start: RunStart) -> None:
         self._bar = Progress(start.total_samples, "samples", initial=start.seen)
+
+    @property
+    def _step_interval(self) -> int:
+        return 0
 
     def step_finished(self, record: StepRecord) -> None:
         if self._bar is not None and self._bar.shows(record.totals.seen):

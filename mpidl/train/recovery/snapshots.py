@@ -44,6 +44,10 @@ class NodeSnapshots(Observer):
         self._store = NodeStore(output, self._context, local)
         self._store.start(start.step)
 
+    @property
+    def _step_interval(self) -> int | None:
+        return 0 if self._is_asynchronous else None
+
     def step_finished(self, record: StepRecord) -> None:
         if not self._is_asynchronous:
             self._save_if_due(record.step)

@@ -95,7 +95,11 @@ def find_dense_passes(model: nn.Model, loss: nn.Loss, through: nn.Forward) -> De
     if type(ops) is not NumpyOps or not ops.has_c_kernels or ops.rounds_operands:
         return None
     is_whole = type(model) is nn.Model and type(parameters.storage) is WholeStorage
-    if not is_whole or parameters.values.nbytes > MAX_PARAMETER_BYTES or len(model.output_shape) > 1:
+    if (
+        not is_whole
+        or parameters.values.nbytes > MAX_PARAMETER_BYTES
+        or len(model.output_shape) > 1
+    ):
         return None
     if not (_has_kernel(loss) and loss.ops is ops):
         return None

@@ -6,7 +6,7 @@ scalars of a step while the device computes the next one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -55,10 +55,10 @@ class QueuedExecutor(StepExecutor):
         super().__init__(passes, options)
         assert isinstance(self.step.strategy, SynchronousStrategy)
         self._strategy = self.step.strategy
-        self._device = DeviceOptimizerStep(self.step, passes.failures, options.clip_norm)
+        self.device = DeviceOptimizerStep(self.step, passes.failures, options.clip_norm)
 
     def read_gradient_factor(self) -> float:
-        return self._device.read_gradient_factor()
+        return self.device.read_gradient_factor()
 
 
 class QueuedModelExecutor(QueuedExecutor):
@@ -89,11 +89,11 @@ class QueuedModelExecutor(QueuedExecutor):
     def take(
         self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
     ) -> PendingResult:
-        device = self._device
+        device = self.device
         enter_read(step)
         device.upload_state()
         local, staged, divisor = self._stage(batches)
-        device.host_keys[...] = [self._key(step, index) for index in range(self.step.micro_batches)]
+        self.set_keys(step)
         device.upload_inputs(local, lr, flags)
         phases.enter("forward")
         try:
@@ -112,10 +112,11 @@ class QueuedModelExecutor(QueuedExecutor):
         return lambda: device.accept(device.wait(read), step)
 
     # --- before a step ---
-    def _key(self, step: int, index: int) -> tuple[int, int, int]:
-        """Return the random number key of a micro-batch, for dropout masks."""
-        self.step.shared.begin(step, index, self.step.micro_batches)
-        return self.step.model.runtime.key
+    def set_keys(self, step: int) -> None:
+        """Set the random number keys of a step's micro-batches on the host, for dropout masks."""
+        for index in range(self.step.micro_batches):
+            self.step.shared.begin(step, index, self.step.micro_batches)
+            self.device.host_keys[index] = self.step.model.runtime.key
 
     def _stage(self, batches: Iterator[StepBatch]) -> tuple[StepScalars, Staged | None, int]:
         """Read a batch; return its counts, micro-batches (None on failure) and global size."""
@@ -126,7 +127,7 @@ class QueuedModelExecutor(QueuedExecutor):
             # After an error on all ranks, no rank starts a pass. That includes the next step, which
             # is enqueued before the error is raised.
             failures = self.passes.failures
-            first = failures.error if self._device.unread and failures.error else error
+            first = failures.error if self.device.unread and failures.error else error
             if not (isinstance(first, MpidlError) and first.agreed):
                 failures.raise_if_ranks_wait(error)
             return failures.record(error), None, 1
@@ -164,23 +165,33 @@ class QueuedModelExecutor(QueuedExecutor):
             addresses = tuple(pair and tuple(map(located, pair)) for pair in staged)
             # A graph contains buffer addresses, shapes, the divisor and the loss scale.
             key = (addresses, divisor, self.step.scaler.scale)
-            before = self._strategy.report_sent()
-            sent = self.passes.graphs.run(key, partial(self._count_sent, staged, divisor))
-            # A replay does not count its bytes, and a failed capture has counted too many.
-            self._strategy.sent += before + sent - self._strategy.report_sent()
+            self.run_graph(key, partial(self._work, staged, divisor))
         count = sum(len(pair[1]) for pair in staged if pair is not None)
         for observer in self.step.observers:
             observer.pass_finished(StepScalars(count=count))
 
-    def _count_sent(self, staged: Staged, divisor: int) -> int:
-        """Run `_work`, and return the number of bytes that it sends."""
-        before = self._strategy.report_sent()
-        self._work(staged, divisor)
-        return self._strategy.report_sent() - before
+    def run_graph(self, key: Hashable, work: Callable[[], None], times: int = 1) -> None:
+        """Run the work of a step this many times, as a graph if it has run before. Collective."""
+        strategy, graphs = self._strategy, self.passes.graphs
+        assert graphs is not None
+
+        def count_sent() -> int:
+            start = strategy.report_sent()
+            work()
+            return strategy.report_sent() - start
+
+        before = strategy.report_sent()
+        sent = graphs.run(key, count_sent, times)
+        # A replay does not count its bytes, and a failed capture has counted too many.
+        strategy.sent += before + times * sent - strategy.report_sent()
 
     def _work(self, staged: Staged, divisor: int) -> None:
-        """Enqueue the passes of all micro-batches, the all-reduce and the update."""
-        self._device.is_updating = False  # a capture may have failed in the update
+        self.enqueue_passes(staged, divisor)
+        self.device.enqueue()
+
+    def enqueue_passes(self, staged: Staged, divisor: int) -> None:
+        """Enqueue the passes of all micro-batches, and the sum of their gradients and scalars."""
+        self.device.is_updating = False  # a capture may have failed in the update
         runtime = self.step.model.runtime
         accumulator = self.passes.accumulator
         accumulator.reset()
@@ -189,8 +200,8 @@ class QueuedModelExecutor(QueuedExecutor):
         length = self.step.model.parameters.length
         try:
             for index, pair in enumerate(staged):
-                runtime.held_key = self._device.keys[index]
-                runtime.key = tuple(self._device.host_keys[index].tolist())
+                runtime.held_key = self.device.keys[index]
+                runtime.key = tuple(self.device.host_keys[index].tolist())
                 self._write_scalars(self.passes.run_pass(pair, divisor), index)
                 # The scalars follow the gradients in the message, so one kernel adds both. In the
                 # last micro-batch, the callback has already added the gradients.
@@ -199,7 +210,6 @@ class QueuedModelExecutor(QueuedExecutor):
                 accumulator.advance()
         finally:
             runtime.held_key = None
-        self._device.enqueue()
 
     def _write_scalars(self, result: Any, index: int) -> None:
         total = self._total

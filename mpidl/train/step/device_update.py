@@ -7,7 +7,7 @@ change nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -30,6 +30,9 @@ class DeviceOptimizerStep:
     """The counterpart of `OptimizerStep` that needs no host synchronization.
 
     Attributes:
+        inputs: The scalars, the learning rate, the clip norm and `keys` of a step, on the device.
+        host_inputs: The host's copy of `inputs`.
+        state: The update count, the halt flag and the loss scale, on the device.
         host_keys: The random number key of each micro-batch, shape (micro-batches, 3).
         keys: The device's copy of `host_keys`.
         is_updating: Whether the all-reduce is over, so that it cannot carry a failure flag.
@@ -45,21 +48,21 @@ class DeviceOptimizerStep:
         self.is_updating = False
         self._has_raw_gradients = False  # the last update has scaled them only within its kernel
         self._failure: Exception | None = None  # the error that halted the device
-        self.unread = 0  # enqueued steps whose scalars have not been read
+        self.unread = 0  # enqueued steps or bursts whose scalars have not been read
         self._uploaded = (-1, 0.0, 0)  # the device's update count, loss scale and good steps
         assert isinstance(model.ops, DeviceOptimOps)
         self._ops = model.ops
         zeros = model.ops.xp.zeros
         # The per-step inputs: scalars, learning rate, clip norm and random keys. They are uploaded
         # to a fixed buffer, because kernel arguments would be frozen into the graph.
-        self._inputs = zeros(SCALARS + 2 + 3 * step.micro_batches, np.float64)
-        self._host_inputs = np.zeros(self._inputs.size)
-        self.host_keys = self._host_inputs[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
-        self._flags = self._inputs[:SCALARS]
-        self._lr_and_clip = self._inputs[SCALARS : SCALARS + 2]
-        self.keys = self._inputs[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
+        self.inputs = zeros(SCALARS + 2 + 3 * step.micro_batches, np.float64)
+        self.host_inputs = np.zeros(self.inputs.size)
+        self.host_keys = self.host_inputs[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
+        self._flags = self.inputs[:SCALARS]
+        self._lr_and_clip = self.inputs[SCALARS : SCALARS + 2]
+        self.keys = self.inputs[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
         self._squares = zeros(1, np.float64)
-        self._device_state = zeros(_HELD["size"], np.float64)
+        self.state = zeros(_HELD["size"], np.float64)
         self._control = zeros(_CONTROL["size"], np.float64)
         # The results, read back in one copy: local scalars, summed scalars, device state.
         self.outcome = zeros(2 * SCALARS + _HELD["size"], np.float64)
@@ -74,14 +77,18 @@ class DeviceOptimizerStep:
         state = np.zeros(_HELD["size"])
         state[[_HELD["updates"], _HELD["scale"], _HELD["good"]]] = now
         self._failure = None
-        self._ops.write(state, self._device_state)
+        self._ops.write(state, self.state)
         self._uploaded = now
+
+    def set_inputs(self, local: StepScalars, lr: float, flags: StepScalars | None) -> None:
+        """Write the scalars and the learning rate of a step to `host_inputs`."""
+        copy_flags(flags, local)
+        self.host_inputs[: SCALARS + 2] = (*vars(local).values(), lr, self._clip_norm)
 
     def upload_inputs(self, local: StepScalars, lr: float, flags: StepScalars | None) -> None:
         """Upload the scalars, the learning rate and `host_keys` of the next step."""
-        copy_flags(flags, local)
-        self._host_inputs[: SCALARS + 2] = (*vars(local).values(), lr, self._clip_norm)
-        self._ops.write(self._host_inputs, self._inputs)
+        self.set_inputs(local, lr, flags)
+        self._ops.write(self.host_inputs, self.inputs)
 
     def upload_failure(self, flag: StepScalars) -> None:
         """Replace the uploaded scalars, after a pass has failed."""
@@ -94,6 +101,12 @@ class DeviceOptimizerStep:
         outcome = self.outcome
         parameters.spare[2 : SCALARS - 1] = self._flags[2:-1]
         outcome[:SCALARS] = parameters.spare[:SCALARS]
+        self.reduce_and_update()
+        outcome[SCALARS : 2 * SCALARS] = parameters.spare[:SCALARS]
+        outcome[2 * SCALARS :] = self.state
+
+    def reduce_and_update(self) -> None:
+        """Enqueue the all-reduce of the gradients and the scalars, and the update."""
         self._strategy.queue_exchange()
         self.is_updating = True
         self._update()
@@ -101,8 +114,6 @@ class DeviceOptimizerStep:
         if self.step.dynamic.active:
             self.step.dynamic.end_step()
         self._strategy.queue_values()
-        outcome[SCALARS : 2 * SCALARS] = parameters.spare[:SCALARS]
-        outcome[2 * SCALARS :] = self._device_state
 
     def _update(self) -> None:
         parameters = self.step.model.parameters
@@ -122,7 +133,7 @@ class DeviceOptimizerStep:
             parameters.spare,
             self._squares,
             self._lr_and_clip,
-            self._device_state,
+            self.state,
             self._control,
             beta1=beta1,
             beta2=beta2,
@@ -156,7 +167,7 @@ class DeviceOptimizerStep:
                 gradients *= factor
         self.step.optimizer.count = self._uploaded[0] + self.unread
         with self._ops.skipping_as(self._control):
-            self.step.dynamic.step(float(self._host_inputs[SCALARS]))
+            self.step.dynamic.step(float(self.host_inputs[SCALARS]))
 
     # --- after a step ---
     def read_gradient_factor(self) -> float:
@@ -167,16 +178,29 @@ class DeviceOptimizerStep:
 
     def read_later(self, *extra: Array) -> Callable[[], Any]:
         """Enqueue one copy of `outcome` and the `extra` vectors to the host, for `wait`."""
-        self.unread += 1
         results = self._ops.xp.concatenate([self.outcome, *extra]) if extra else self.outcome
+        return self.read_many_later(results)
+
+    def read_many_later(self, results: Array) -> Callable[[], Any]:
+        """Enqueue one copy of any results to the host, for `wait`."""
+        self.unread += 1
         return self._ops.read_later(results)
 
-    def wait(self, read: Callable[[], Any]) -> list[float]:
+    def wait(self, read: Callable[[], Any]) -> list[Any]:
         """Wait for a step, and return the numbers that `read_later` has copied."""
         with self._strategy.group.during("a step on the device"):
-            outcome: list[float] = read().tolist()
+            outcome: list[Any] = read().tolist()
         self.unread -= 1
         return outcome
+
+    def accept_many(self, outcomes: list[list[float]], first: int) -> Iterator[StepScalars]:
+        """Yield the results of `accept` for the steps of a burst."""
+        last, halted = first + len(outcomes) - 1, 2 * SCALARS + _HELD["halted"]
+        for step, outcome in enumerate(outcomes, first):
+            if outcome[halted] or step == last:
+                yield self.accept(outcome, step)
+            else:
+                yield StepScalars(*outcome[SCALARS : 2 * SCALARS])
 
     def accept(self, outcome: list[float], step: int) -> StepScalars:
         """Return the loss and counts of a step, or raise its error on all ranks."""

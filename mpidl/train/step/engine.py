@@ -229,6 +229,11 @@ def passes_of(step: TrainingStep) -> BatchPasses:
     return step._passes
 
 
+def executor_of(step: TrainingStep) -> StepExecutor:
+    """Return the part of a step that executes it, which is not a public member."""
+    return step._executor_part
+
+
 def make_room(step: TrainingStep) -> None:
     """Return the memory of a step's CUDA graphs before other work on the GPU. Collective."""
     if step._passes.graphs is not None:

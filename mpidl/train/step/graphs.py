@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
@@ -66,17 +66,18 @@ class GraphCache:
         self._has_failed = False
         self._is_registered = False
 
-    def run(self, key: Hashable, work: Callable[[], T]) -> T:
-        """Run `work` or replay its graph, and return the result of `work`."""
-        graph = None if self._has_failed else self._find_or_capture(key, work)
-        if graph is None:
-            return self._run_eagerly(key, work)
+    def run(self, key: Hashable, work: Callable[[], T], times: int = 1) -> T:
+        """Run `work` or replay its graph this many times, and return the result of `work`."""
+        while (graph := None if self._has_failed else self._find_or_capture(key, work)) is None:
+            result = self._run_eagerly(key, work)
+            if not (times := times - 1):
+                return result
         graph.activations.uses += 1  # invalidates a pending backward pass in the same memory
-        graph.replay()
+        for _ in range(times):
+            graph.replay()
         if self._group is not None:
             self._group.launched("training step")
-        result: T = graph.result
-        return result
+        return cast(T, graph.result)
 
     def skip(self) -> None:
         """Take the place of `run` on a rank whose step has failed. All ranks then run eagerly."""

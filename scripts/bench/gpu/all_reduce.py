@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
+import cupy  # noqa: F401  (on the emulator, it provides cupyx)
 import cupyx
 import numpy as np
 from mpi4py import MPI

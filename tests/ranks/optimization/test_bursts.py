@@ -15,7 +15,7 @@ from mpidl.errors import MpidlError  # noqa: E402
 from mpidl.sync.asynchronous.hogwild import Hogwild  # noqa: E402
 from mpidl.train.observers.events import Observer  # noqa: E402
 from mpidl.train.observers.metrics import MetricsObserver  # noqa: E402
-from mpidl.train.step import bursts  # noqa: E402
+from mpidl.train.step import hogwild_bursts  # noqa: E402
 from mpidl.train.trainer import Trainer  # noqa: E402
 from tests.ranks.optimization import runs, tables  # noqa: E402
 from tests.ranks.optimization.runs import SAMPLES, History, Job  # noqa: E402
@@ -57,7 +57,7 @@ class Run:
         tree = Job(context, folder, tables.Late, inputs=IDS, **sections).tree
         config = build_config(tree, "test")
         observers = [*observers, *([MetricsObserver(output, 5)] if context.is_root else [])]
-        self.lean, take = 0, bursts.Bursts._take
+        self.lean, take = 0, hogwild_bursts.HogwildBursts._take
 
         def counted(*arguments):
             self.lean += 1
@@ -65,8 +65,8 @@ class Run:
 
         trainer = Trainer(config, context, observers=observers, say=lambda text: None)
         with closing(trainer), pytest.MonkeyPatch.context() as patch:
-            patch.setattr(bursts.Bursts, "_take", counted)
-            patch.setattr(bursts, "MAX_FRACTION", 8)
+            patch.setattr(hogwild_bursts.HogwildBursts, "_take", counted)
+            patch.setattr(hogwild_bursts, "MAX_FRACTION", 8)
             if not has_bursts:
                 patch.setattr("mpidl.train.step.asynchronous.can_burst", lambda *arguments: False)
             trainer.prepare()
@@ -142,12 +142,14 @@ def test_micro_batches_and_step_observers_keep_single_steps(context, shared_path
 
 
 def test_a_stop_ends_a_burst(context, shared_path, one_worker, monkeypatch):
-    stages, stage = [], bursts.Bursts._stage
+    stages, stage = [], hogwild_bursts.HogwildBursts._stage
 
     class Stopper(Observer):
         stop_requested = property(lambda self: bool(stages))
 
-    monkeypatch.setattr(bursts.Bursts, "_stage", lambda *args: stages.append(1) or stage(*args))
+    monkeypatch.setattr(
+        hogwild_bursts.HogwildBursts, "_stage", lambda *args: stages.append(1) or stage(*args)
+    )
     run = Run(context, shared_path, [Stopper()])
     assert run.result.stopped and (run.lean, run.result.steps) == (0, 1)
 
@@ -156,7 +158,7 @@ def test_a_stop_ends_a_burst(context, shared_path, one_worker, monkeypatch):
     ("use", "text"), [("raises", "the forward pass fails: ValueError"), ("nan", "at step 2")]
 )
 def test_an_error_in_a_burst_is_explained(context, shared_path, one_worker, monkeypatch, use, text):
-    errors, run = [], bursts.Bursts.run
+    errors, run = [], hogwild_bursts.HogwildBursts.run
 
     def caught(*arguments):  # the error would abort the job
         try:
@@ -168,6 +170,6 @@ def test_an_error_in_a_burst_is_explained(context, shared_path, one_worker, monk
     class Stopper(Observer):
         stop_requested = property(lambda self: bool(errors))
 
-    monkeypatch.setattr(bursts.Bursts, "run", caught)
+    monkeypatch.setattr(hogwild_bursts.HogwildBursts, "run", caught)
     Run(context, shared_path, [Stopper()], model={"use": use})
     assert not context.is_root or text in errors[0]

@@ -35,7 +35,7 @@ class QueuedCustomExecutor(QueuedExecutor):
     def take(
         self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
     ) -> PendingResult:
-        device = self._device
+        device = self.device
         device.upload_state()
         self.passes.begin_step(needs_all_reduce=True)
         self.passes.accumulator.reset()
@@ -62,10 +62,10 @@ class QueuedCustomExecutor(QueuedExecutor):
         self, read: Callable[[], Any], unread: list[list[ReturnedTerm]], step: int
     ) -> StepScalars:
         """Wait for a step, validate its terms, and sum its metrics over the ranks. Collective."""
-        outcome = self._device.wait(read)
+        outcome = self.device.wait(read)
         if not StepScalars(*outcome[SCALARS : 2 * SCALARS]).failed:
-            values = iter(outcome[self._device.outcome.size :])
+            values = iter(outcome[self.device.outcome.size :])
             error = self._reducer.read(unread, values) or self._update_error
             self._update_error = None
             self.step.terms = self._reducer.sum_metrics(error, step)
-        return self._device.accept(outcome, step)
+        return self.device.accept(outcome, step)

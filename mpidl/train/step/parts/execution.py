@@ -137,7 +137,7 @@ class PendingSteps:
     def __init__(self, report: Report, lag: int) -> None:
         self._report = report
         self._lag = lag
-        self._waiting: deque[tuple[int, PendingResult, float, int]] = deque()
+        self._waiting: deque[PendingResult] = deque()
 
     def add(self, step: int, result: PendingResult, lr: float, samples: int) -> StepScalars:
         """Append a step, and read all but the last `lag` steps.
@@ -149,15 +149,22 @@ class PendingSteps:
         Returns:
             The sum of the scalars of the steps that were read.
         """
-        self._waiting.append((step, result, lr, samples))
+
+        def finish() -> StepScalars:
+            sums = result()
+            self._report(step, sums, lr, samples)
+            return sums
+
+        return self.add_reader(finish)
+
+    def add_reader(self, finish: PendingResult) -> StepScalars:
+        """Append a function that waits for a step or a burst and reports it; otherwise as `add`."""
+        self._waiting.append(finish)
         return self.read(self._lag)
 
     def read(self, left: int = 0) -> StepScalars:
         """Wait for all but the last `left` steps, and return the sum of their scalars."""
         total = StepScalars()
         while len(self._waiting) > left:
-            step, result, lr, samples = self._waiting.popleft()
-            sums = result()
-            self._report(step, sums, lr, samples)
-            total.add(sums)
+            total.add(self._waiting.popleft()())
         return total

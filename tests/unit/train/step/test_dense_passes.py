@@ -10,12 +10,9 @@ import pytest
 from mpidl import nn
 from mpidl.backend import kernels
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.errors import BackendError, ShapeError
+from mpidl.models.architectures import ActivationName
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
 from mpidl.train.step.passes import MicroBatchRunner
-from tests.support.raising import raises
-
-from mpidl.models.architectures import ActivationName
 
 pytestmark = pytest.mark.skipif(not kernels.load_library(), reason="the C kernels were not built")
 ACTIVATIONS = [*get_args(ActivationName), "clip", "separate relu", None]
@@ -108,7 +105,9 @@ def test_tiles_have_the_bits_of_the_layers(seed, monkeypatch):
     model.parameters.initialize(seed)
     loss = draw_loss(rng, LOSSES[seed % len(LOSSES)], ops, outputs)
     through = draw_wrapper(rng, model, int(np.prod(shape)), outputs)
-    tiled, eager = (MicroBatchRunner(model, loss, graphs=on, through=through) for on in (True, False))
+    tiled, eager = (
+        MicroBatchRunner(model, loss, graphs=on, through=through) for on in (True, False)
+    )
     run(tiled, *draw_batch(rng, model, loss, 2))
     forbid_layers(monkeypatch, tiled)
     for rows in rng.choice(ROWS, 3):
