@@ -42,7 +42,8 @@ void NAME(act_backward_serial)(const REAL *dy, const REAL *x, const REAL *y, REA
 
 int NAME(act_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, long n, int kind) {
     PARALLEL_RANGES(
-        n * 8, n, NAME(act_backward_serial)(dy + first, x + first, y + first, dx + first, count, kind))
+        n * 8, n,
+        NAME(act_backward_serial)(dy + first, x + first, y + first, dx + first, count, kind))
     return 0;
 }
 

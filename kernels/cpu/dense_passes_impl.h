@@ -24,13 +24,18 @@ typedef struct {
 
 /* The arguments of dense_passes. */
 typedef struct {
-    const REAL *values, *x, *targets, *offsets, *weights;
-    REAL *gradients, *losses;
+    const REAL *values;
+    REAL *gradients;
     const dense_layer *layers;
-    const double *ramps, *path_weights, *path_bias;
+    const double *ramps;
+    const REAL *x;
+    const double *path_weights, *path_bias;
+    const REAL *offsets;
     const int64_t *labels;
     uint8_t *hits;
-    long length, depth, rows, inputs, outputs;
+    const REAL *targets, *weights;
+    REAL *losses;
+    long length, depth, rows, inputs, outputs, parts;
     int kind;
     double scale, option, present;
 } NAME(network);
@@ -58,12 +63,11 @@ static void NAME(pack_weights)(const NAME(network) * n, const NAME(layer_memory)
     for (long l = 0; l < n->depth; l++) {
         const long inputs = n->layers[l].inputs, outputs = n->layers[l].outputs;
         const REAL *w = n->values + n->layers[l].weight;
-        for (long j = 0; j < outputs; j += PANEL)
-            NAME(pack_panel)(w + j, outputs, 1, MIN(PANEL, outputs - j), inputs,
-                             parts[l].weight + j * inputs);
-        for (long i = 0; l && i < inputs; i += PANEL)
-            NAME(pack_panel)(w + i * outputs, 1, outputs, MIN(PANEL, inputs - i), outputs,
-                             parts[l].transposed + i * outputs);
+        for (long j = 0; j < outputs; j += PANEL) NAME(pack_panel)
+        (w + j, outputs, 1, MIN(PANEL, outputs - j), inputs, parts[l].weight + j * inputs);
+        for (long i = 0; l && i < inputs; i += PANEL) NAME(pack_panel)
+        (w + i * outputs, 1, outputs, MIN(PANEL, inputs - i), outputs,
+         parts[l].transposed + i * outputs);
     }
 }
 
@@ -81,8 +85,9 @@ static void NAME(forward_tile)(const NAME(network) * n, const NAME(layer_memory)
         const long count = rows * layer.outputs;
         const int relu = NAME(rectifies)(n, l), is_done = relu || layer.activation < 0;
         REAL *restrict y = parts[l].y, *restrict z = parts[l].z;
-        NAME(packed_product)(x, parts[l].weight, layer.bias < 0 ? NULL : n->values + layer.bias,
-                             relu, is_done ? y : z, rows, layer.outputs, layer.inputs);
+        NAME(packed_product)
+        (x, parts[l].weight, layer.bias < 0 ? NULL : n->values + layer.bias, relu, is_done ? y : z,
+         rows, layer.outputs, layer.inputs);
         if (is_done) continue;
         if (layer.activation == ACT_RELU)
             NAME(ramp_forward_serial)(z, y, count, ramp[0], ramp[1], ramp[2]);
@@ -114,9 +119,8 @@ static void NAME(backward_tile)(const NAME(network) * n, const NAME(layer_memory
             NAME(ramp_backward_serial)(dy, z, z, count, ramp[0], ramp[1], ramp[2]);
         else
             NAME(act_backward_serial)(dy, z, y, z, count, (int)layer.activation);
-        if (l)
-            NAME(packed_product)(z, parts[l].transposed, NULL, 0, dy, rows, layer.inputs,
-                                 layer.outputs);
+        if (l) NAME(packed_product)
+        (z, parts[l].transposed, NULL, 0, dy, rows, layer.inputs, layer.outputs);
     }
 }
 
@@ -126,15 +130,16 @@ static void NAME(sum_tile)(const NAME(network) * n, const NAME(layer_memory) * p
     for (long l = 0; l < n->depth; x = parts[l++].y) {
         const dense_layer layer = n->layers[l];
         const REAL *dz = parts[l].z;
-        NAME(transposed_product)(x, dz, sums + layer.weight, rows, layer.inputs, layer.outputs,
-                                 resumes);
+        NAME(transposed_product)
+        (x, dz, sums + layer.weight, rows, layer.inputs, layer.outputs, resumes);
         for (long j = 0; layer.bias >= 0 && j < layer.outputs; j += LANES) {
             const long lanes = layer.outputs - j;
             VEC total = resumes ? NAME(load)(sums + layer.bias + j, lanes) : (VEC){0};
             for (long first = 0; first < rows; first += STRIP) { /* as in column_sums */
                 VEC sum = {0};
-                for (long r = first; r < MIN(first + STRIP, rows); r++)
-                    sum += NAME(load)(dz + r * layer.outputs + j, lanes);
+                UNROLLED(r, STRIP)
+                    if (first + r < rows)
+                        sum += NAME(load)(dz + (first + r) * layer.outputs + j, lanes);
                 total += sum;
             }
             NAME(store)(sums + layer.bias + j, total, lanes);
@@ -167,8 +172,8 @@ static void NAME(compare_tile)(const NAME(network) * n, long first, long rows, R
     if (n->labels) {
         const int64_t *labels = n->labels + first;
         REAL *losses = n->losses + first;
-        NAME(cross_entropy_serial)(y, labels, losses, dy, n->hits + first, rows, outputs, n->scale,
-                                   n->option);
+        NAME(cross_entropy_serial)
+        (y, labels, losses, dy, n->hits + first, rows, outputs, n->scale, n->option);
         for (long r = 0; n->weights && r < rows; r++) {
             const REAL weight = labels[r] < 0 ? 0 : n->weights[labels[r]];
             losses[r] *= weight;
@@ -185,10 +190,11 @@ static void NAME(compare_tile)(const NAME(network) * n, long first, long rows, R
         }
         targets = known;
     }
-    const long parts = n->weights ? outputs : 1; /* of a row, each with its own loss */
+    const long parts = n->parts;
     REAL *losses = n->losses + first * parts;
-    NAME(pair_loss_serial)(y, targets, losses, dy, rows * parts, outputs / parts,
-                           n->present ? n->scale / n->present : n->scale, n->kind, n->option);
+    NAME(pair_loss_serial)
+    (y, targets, losses, dy, rows * parts, outputs / parts,
+     n->present ? n->scale / n->present : n->scale, n->kind, n->option);
     for (long i = 0; n->present && i < rows * parts; i++) losses[i] /= (REAL)n->present;
     for (long r = 0; n->weights && r < rows; r++)
         for (long j = 0; j < outputs; j++) dy[r * outputs + j] *= n->weights[j];
@@ -258,23 +264,24 @@ static int NAME(run_tiles)(const NAME(network) * n, NAME(team_memory) * shared) 
  * path_weights, path_bias: x @ path_weights + path_bias is added to the outputs. Or else `offsets`.
  * labels, hits: those of softmax_cross_entropy, whose smoothing is `option`. Or else:
  * targets, kind: those of pair_loss, whose delta is `option`.
- * weights: of the classes, or of the targets. Each weighted target has its own, unweighted loss.
+ * weights: of the classes, or of the targets. The losses of targets stay unweighted.
+ * parts: the number of losses in a row: `outputs` for weighted targets, else 1.
  * present: if not 0, NaN targets are ignored, and losses and gradients are divided by it. */
-int NAME(dense_passes)(const REAL *values, REAL *gradients, const int64_t *layers,
+int NAME(dense_passes)(const REAL *values, REAL *gradients, const dense_layer *layers,
                        const double *ramps, const REAL *x, const double *path_weights,
                        const double *path_bias, const REAL *offsets, const int64_t *labels,
                        uint8_t *hits, const REAL *targets, const REAL *weights, REAL *losses,
                        long length, long depth, long rows, long inputs, long outputs, long parts,
                        int kind, double scale, double option, double present) {
-    (void)parts;
-    const NAME(network) n = {values, x,      targets, offsets, weights, gradients,
-                             losses, (const dense_layer *)layers, ramps, path_weights, path_bias, labels,
-                             hits,   length, depth,   rows,    inputs,  outputs,
-                             kind,   scale,  option,  present};
+    const NAME(network)
+        n = {values, gradients, layers,  ramps,   x,      path_weights, path_bias, offsets,
+             labels, hits,      targets, weights, losses, length,       depth,     rows,
+             inputs, outputs,   parts,   kind,    scale,  option,       present};
     long widest = path_weights ? inputs : 0, units = 0;
     for (long l = 0; l < depth; l++)
         widest = MAX(widest, n.layers[l].outputs), units += n.layers[l].outputs;
-    const int threads = rows > DENSE_TILE && rows * length > 32 * mpidl_serial_work ? mpidl_threads : 1;
+    const int threads =
+        rows > DENSE_TILE && rows * length > 32 * mpidl_serial_work ? mpidl_threads : 1;
     const long blocks = MIN(threads, CEIL_DIV(rows, SUM_BLOCK));
 
     /* A thread has dy, y and `known`, the doubles of the path's inputs and outputs, and layers. */
@@ -282,8 +289,8 @@ int NAME(dense_passes)(const REAL *values, REAL *gradients, const int64_t *layer
     NAME(team_memory) shared = {.per_tile = DENSE_TILE * widest};
     shared.per_thread = 7 * shared.per_tile + NAME(place_layers)(&n, NULL, unused);
     const long reals = threads * shared.per_thread + blocks * ALIGNED(length);
-    shared.summed = mpidl_scratch(
-        SCRATCH_OTHER, threads * CACHE_LINE + reals * sizeof(REAL) + units * sizeof(double));
+    shared.summed = mpidl_scratch(SCRATCH_OTHER, threads * CACHE_LINE + reals * sizeof(REAL) +
+                                                     units * sizeof(double));
     if (!shared.summed) return MPIDL_NO_MEMORY;
     memset(shared.summed, 0, threads * CACHE_LINE);
     shared.threads = (REAL *)((char *)shared.summed + threads * CACHE_LINE);

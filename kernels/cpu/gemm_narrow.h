@@ -9,20 +9,23 @@ void NAME(packed_product)(const REAL *a, const REAL *b, const REAL *bias, int re
     for (long j = 0; j < cols; j += PANEL)
         for (long k = 0; k < depth; k += DEPTH) {
             const int is_last = k + DEPTH >= depth;
-            const NAME(panel) p = {b + j * depth + k * PANEL,
-                                   is_last && bias ? bias + j : NULL,
-                                   depth,
-                                   1,
-                                   PANEL,
-                                   cols,
-                                   MIN(PANEL, cols - j),
-                                   MIN(DEPTH, depth - k),
-                                   is_last && relu,
-                                   k > 0};
+            const NAME(panel) p = {.b = b + j * depth + k * PANEL,
+                                   .bias = is_last && bias ? bias + j : NULL,
+                                   .a_row = depth,
+                                   .a_k = 1,
+                                   .b_k = PANEL,
+                                   .c_row = cols,
+                                   .cols = MIN(PANEL, cols - j),
+                                   .depth = MIN(DEPTH, depth - k),
+                                   .relu = is_last && relu,
+                                   .accumulate = k > 0};
             long r = 0;
-            for (; VECTOR_BYTES == 64 && p.cols == PANEL && r + HEIGHT <= rows; r += HEIGHT)
-                NAME(gemm_tile)(HEIGHT, 2, &p, a + r * depth + k, depth, 1, PANEL, c + r * cols + j,
-                                SHORT_TILE);
+#define CALL(vectors) \
+    NAME(gemm_tile)   \
+    (HEIGHT, vectors, &p, a + r * depth + k, depth, 1, PANEL, c + r * cols + j, SHORT_TILE)
+            for (; VECTOR_BYTES == 64 && r + HEIGHT <= rows; r += HEIGHT)
+                p.cols > LANES ? CALL(2) : CALL(1);
+#undef CALL
             NAME(even_tiles)(&p, a + r * depth + k, c + r * cols + j, rows - r);
         }
 }
@@ -31,6 +34,10 @@ void NAME(packed_product)(const REAL *a, const REAL *b, const REAL *bias, int re
  * DENSE_TILE rows. With `resumes`, the sums go on from C as if X and B had had more rows. */
 void NAME(transposed_product)(const REAL *x, const REAL *b, REAL *c, long rows, long inputs,
                               long cols, int resumes) {
+    if (cols == 1 && inputs > 1) { /* the transposed product fills its vectors */
+        NAME(transposed_product)(b, x, c, rows, 1, inputs, resumes);
+        return;
+    }
     REAL packed[DENSE_TILE * PANEL] __attribute__((aligned(64)));
     for (long j = 0; j < cols; j += PANEL) {
         const NAME(panel) p = {.b = packed,
@@ -40,7 +47,8 @@ void NAME(transposed_product)(const REAL *x, const REAL *b, REAL *c, long rows, 
                                .accumulate = resumes};
         NAME(pack_panel)(b + j, cols, 1, p.cols, rows, packed);
         for (long i = 0; i < inputs; i += HEIGHT) {
-#define CALL(R) NAME(gemm_tile)(R, vectors, &p, x + i, 1, inputs, PANEL, c + i * cols + j, RESUMED_TILE)
+#define CALL(R) \
+    NAME(gemm_tile)(R, vectors, &p, x + i, 1, inputs, PANEL, c + i * cols + j, RESUMED_TILE)
             if (p.cols > LANES) {
                 const int vectors = 2;
                 FOR_ROWS(HEIGHT, MIN(HEIGHT, inputs - i), CALL)

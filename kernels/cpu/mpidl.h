@@ -23,8 +23,8 @@
 #define IN_PARALLEL 0
 #endif
 
-/* Threads split the outputs, never a single sum, so results are bitwise independent of the thread
- * count. */
+/* Threads split the outputs, and a sum only at fixed positions, so results are bitwise independent
+ * of the thread count. */
 extern int mpidl_threads, mpidl_winograd;
 /* The most work for which a loop stays on one thread. Tests lower it to split small arrays. */
 extern long mpidl_serial_work;

@@ -65,6 +65,18 @@ static double NAME(relative_error)(const REAL *x, const REAL *t, REAL *dx, long 
 void NAME(pair_loss_serial)(const REAL *x, const REAL *target, REAL *loss, REAL *dx, long rows,
                             long cols, double scale, int kind, double delta) {
     const REAL s = (REAL)scale, d = (REAL)delta;
+    if (kind == LOSS_MSE && cols < 8) { /* such a row would not fill a vector */
+        for (long r = 0; r < rows; r++) {
+            double sum = 0;
+            for (long c = r * cols; c < (r + 1) * cols; c++) {
+                const REAL e = x[c] - target[c];
+                sum += e * e;
+                dx[c] = 2 * e * s;
+            }
+            loss[r] = (REAL)sum;
+        }
+        return;
+    }
     for (long r = 0; r < rows; r++) {
         double sum = 0;
         if (kind == LOSS_RELATIVE_L2) {

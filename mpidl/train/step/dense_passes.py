@@ -20,7 +20,12 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.nn.storage import WholeStorage
 
-MAX_PARAMETER_BYTES = 1 << 30
+# The sizes of the parameters up to which tiles are faster; see docs/design/kernels.md. Threads gain
+# more from tiles than from layers, but only if each has enough rows.
+MAX_LAYER_BYTES = 40 << 10
+MAX_BYTES = 128 << 10
+MAX_THREADED_BYTES = 320 << 10
+ROWS_PER_THREAD = 128
 _LOSSES = nn.CrossEntropy, nn.MSELoss, nn.MAELoss, nn.HuberLoss, nn.RelativeL2Loss
 _ABSENT = -1  # in place of a bias or an activation
 
@@ -31,6 +36,9 @@ class DensePasses:
     Args:
         layers: (depth, 5), the members of each struct `dense_layer`.
         ramps: (depth, 3), the low, high and leak of each activation.
+
+    Attributes:
+        min_rows: The smallest batch that is faster in tiles than in the layers.
     """
 
     def __init__(
@@ -39,7 +47,9 @@ class DensePasses:
         loss: Any,
         layers: NDArray[np.int64],
         ramps: NDArray[np.float64],
+        min_rows: int,
     ) -> None:
+        self.min_rows = min_rows
         self._parameters = through.parameters
         self._path = through if isinstance(through, SkipPath) else None
         self._loss = loss
@@ -94,26 +104,40 @@ def find_dense_passes(model: nn.Model, loss: nn.Loss, through: nn.Forward) -> De
     ops, parameters = model.ops, model.parameters
     if type(ops) is not NumpyOps or not ops.has_c_kernels or ops.rounds_operands:
         return None
-    is_whole = type(model) is nn.Model and type(parameters.storage) is WholeStorage
-    if not is_whole or parameters.values.nbytes > MAX_PARAMETER_BYTES or len(model.output_shape) > 1:
+    if type(model) is not nn.Model or type(parameters.storage) is not WholeStorage:
         return None
-    if not (_has_kernel(loss) and loss.ops is ops):
+    threads = ops._settings[0] if ops._settings else 1
+    nbytes = parameters.values.nbytes
+    largest = max((slot.stop - slot.start for slot in parameters.slots.values()), default=0)
+    is_narrow = nbytes <= MAX_BYTES and largest * parameters.dtype.itemsize <= MAX_LAYER_BYTES
+    if not (is_narrow or (threads > 1 and nbytes <= MAX_THREADED_BYTES)):
+        return None
+    if len(model.output_shape) != 1 or loss.ops is not ops or not _has_kernel(loss):
         return None
     if type(through) is SkipPath:
         if through.width != math.prod(model.input_shape):
             return None
     elif through is not model:
         return None
-    if any("forward" in vars(part) for part in (model, through, *model.walk())):
+    if any("forward" in vars(part) for part in (through, model, *model.walk())):
         return None  # a program has wrapped that method
-    chain = _list_layers(model)
-    return None if chain is None else DensePasses(through, loss, *chain)
+    if (chain := _list_layers(model)) is None or _is_mostly_thin(chain[0]):
+        return None
+    return DensePasses(through, loss, *chain, 1 if is_narrow else ROWS_PER_THREAD * threads)
 
 
 def _has_kernel(loss: Any) -> bool:
+    if getattr(loss, "element_weights", None) is not None:
+        return False
     if type(loss) is nn.BCEWithLogitsLoss:
         return not loss.options.pos_weight
     return type(loss) in _LOSSES and not getattr(loss, "lacks_labels", False)
+
+
+def _is_mostly_thin(layers: NDArray[np.int64]) -> bool:
+    """Return whether layers of 2 to 4 units matter, whose gradients `gemm` computes faster."""
+    weights, units = layers[:, 0] * layers[:, 1], layers[:, 1]
+    return bool(weights[(units > 1) & (units <= 4)].sum() > max(256, weights.sum() / 8))
 
 
 def _list_layers(model: nn.Model) -> tuple[NDArray[np.int64], NDArray[np.float64]] | None:

@@ -106,7 +106,7 @@ class MicroBatchRunner:
         Returns:
             The loss result, valid until the next call.
         """
-        if self._dense is not None and self._fits_dense(x, targets):
+        if self._dense is not None and len(x) >= self._dense.min_rows and self._fits(x, targets):
             phases.enter("forward")
             result = self._dense.run(x, targets, count)
             phases.enter("backward")
@@ -145,10 +145,11 @@ class MicroBatchRunner:
             self._lean = self._find_lean_passes()
         return result
 
-    def _fits_dense(self, x: Array, targets: Array) -> bool:
+    def _fits(self, x: Array, targets: Array) -> bool:
+        """Return whether arrays have the form for which the dense passes were found."""
         form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
         is_contiguous = x.flags.c_contiguous and targets.flags.c_contiguous
-        return form == self._dense_form and is_contiguous and 0 < len(x) == len(targets)
+        return form == self._dense_form and is_contiguous and len(x) == len(targets)
 
     def _find_lean_passes(self) -> LeanPasses | None:
         from mpidl.adapter.lean import LeanPasses, find_lean_module

@@ -2,6 +2,7 @@
 
 import ctypes
 from contextlib import contextmanager
+from functools import partial
 from typing import get_args
 
 import numpy as np
@@ -11,11 +12,11 @@ from mpidl import nn
 from mpidl.backend import kernels
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import BackendError, ShapeError
+from mpidl.models.architectures import ActivationName
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
+from mpidl.train.step import dense_passes
 from mpidl.train.step.passes import MicroBatchRunner
 from tests.support.raising import raises
-
-from mpidl.models.architectures import ActivationName
 
 pytestmark = pytest.mark.skipif(not kernels.load_library(), reason="the C kernels were not built")
 ACTIVATIONS = [*get_args(ActivationName), "clip", "separate relu", None]
@@ -35,7 +36,7 @@ def splitting_small_arrays():
 
 def draw_layers(rng, activation, outputs):
     layers = [nn.Flatten()]
-    for units in [*rng.choice([1, 5, 16, 24, 33, 64], rng.integers(4)), outputs]:
+    for units in [*rng.choice([1, 5, 16, 24, 33, 64, 260], rng.integers(4)), outputs]:
         bias = bool(rng.random() < 0.8)
         if activation in ("clip", "separate relu"):
             layers += [nn.Dense(int(units), bias=bias), nn.ReLU()]
@@ -96,10 +97,13 @@ def forbid_layers(monkeypatch, runner):
         monkeypatch.setattr(runner, name, None)
 
 
-@pytest.mark.core(*map(str, range(66)))
+@pytest.mark.core(*map(str, range(33)))
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(400))
 def test_tiles_have_the_bits_of_the_layers(seed, monkeypatch):
+    monkeypatch.setattr(dense_passes, "MAX_BYTES", 1 << 30)
+    monkeypatch.setattr(dense_passes, "MAX_LAYER_BYTES", 1 << 30)
+    monkeypatch.setattr(dense_passes, "_is_mostly_thin", lambda layers: False)
     rng = np.random.default_rng(seed)
     ops = NumpyOps(threads=int(rng.choice([1, 2, 3, 4, 5])))
     shape, outputs = [(3,), (2, 9), (8,), (270,)][rng.integers(4)], int(rng.choice([1, 3, 17, 40]))
@@ -108,7 +112,9 @@ def test_tiles_have_the_bits_of_the_layers(seed, monkeypatch):
     model.parameters.initialize(seed)
     loss = draw_loss(rng, LOSSES[seed % len(LOSSES)], ops, outputs)
     through = draw_wrapper(rng, model, int(np.prod(shape)), outputs)
-    tiled, eager = (MicroBatchRunner(model, loss, graphs=on, through=through) for on in (True, False))
+    tiled, eager = (
+        MicroBatchRunner(model, loss, graphs=on, through=through) for on in (True, False)
+    )
     run(tiled, *draw_batch(rng, model, loss, 2))
     forbid_layers(monkeypatch, tiled)
     for rows in rng.choice(ROWS, 3):
@@ -118,3 +124,95 @@ def test_tiles_have_the_bits_of_the_layers(seed, monkeypatch):
             np.testing.assert_equal(run(tiled, *batch), expected)
         for name in model.parameters.slots:
             model.parameters.value(name)[...] += rng.normal(0, 0.02)
+
+
+def start(layers, shape=(6,), loss=nn.MSELoss, threads=1, **options):
+    """Return a runner after its first pass, which the layers take."""
+    model = nn.Model(layers, shape, NumpyOps(threads), **options)
+    runner = MicroBatchRunner(model, loss(model.ops), graphs=True)
+    runner.run(*draw_batch(np.random.default_rng(0), model, runner.loss, 2), 2, None)
+    return runner
+
+
+@pytest.mark.ci
+def test_a_converted_module_has_the_gradients_of_pytorch(rng, monkeypatch):
+    torch = pytest.importorskip("torch")
+    from mpidl.adapter.convert.model import convert_with_weights
+
+    parts = torch.nn
+    module = parts.Sequential(
+        *(parts.Linear(6, 20), parts.SiLU(), parts.Linear(20, 9, bias=False), parts.LeakyReLU(0.2)),
+        *(parts.Linear(9, 9), parts.ReLU(), parts.Dropout(0.0), parts.Linear(9, 3)),
+    )
+    model = convert_with_weights(module, (6,), NumpyOps(), None)
+    runner = MicroBatchRunner(model, nn.MSELoss(model.ops), graphs=True)
+    x, targets = draw_batch(rng, model, runner.loss, 300)
+    runner.run(x, targets, 300, None)
+    forbid_layers(monkeypatch, runner)
+    model.parameters.gradients[...] = 0
+    total = runner.run(x, targets, 300, None).total
+    expected = parts.functional.mse_loss(module(torch.tensor(x)), torch.tensor(targets))
+    expected.backward()
+    assert total / 300 == pytest.approx(expected.item(), rel=1e-5)
+    for name, tensor in zip(model.parameters.slots, module.parameters(), strict=True):
+        np.testing.assert_allclose(model.parameters.gradient(name).T, tensor.grad, atol=1e-6)
+
+
+class Doubled(nn.Dense):
+    def forward(self, x, *, train):
+        return super().forward(2 * x, train=train)
+
+
+class CustomLoss(nn.MSELoss):
+    pass
+
+
+OTHERS = {
+    "dropout": lambda: start([nn.Dense(4), nn.Dropout(0.5), nn.Dense(2)]),
+    "subclass": lambda: start([Doubled(2)]),
+    "norm": lambda: start([nn.Dense(4), nn.LayerNorm()]),
+    "residual": lambda: start([nn.Residual(nn.Dense(6))]),
+    "affine": lambda: start([nn.Dense(4), nn.Affine(2.0)]),
+    "first activation": lambda: start([nn.ReLU(), nn.Dense(2)]),
+    "two activations": lambda: start([nn.Dense(2, activation="tanh"), nn.ReLU()]),
+    "sequence": lambda: start([nn.Dense(2), nn.Flatten()], (3, 6)),
+    "frozen": lambda: start([nn.Dense(4), nn.Dense(2)], frozen=["dense1"]),
+    "bfloat16": lambda: start([nn.Dense(2)], compute_dtype="bfloat16"),
+    "custom loss": lambda: start([nn.Dense(2)], loss=CustomLoss),
+    "pos_weight": lambda: start([nn.Dense(1)], loss=partial(nn.BCEWithLogitsLoss, pos_weight=(2,))),
+    "thin": lambda: start([nn.Dense(3)], (200,)),
+    "wide": lambda: start([nn.Dense(160), nn.Dense(160)]),
+}
+
+
+@pytest.mark.parametrize("name", OTHERS)
+def test_other_models_keep_their_layers(name):
+    assert OTHERS[name]()._dense is None
+
+
+def test_threads_need_enough_rows_for_a_wider_network():
+    assert start([nn.Dense(160), nn.Dense(160)], threads=3)._dense.min_rows == 384
+
+
+def test_other_batches_go_through_the_layers(rng):
+    runner = start([nn.Dense(4, relu=True), nn.Dense(3)], loss=nn.CrossEntropy)
+    x, labels = draw_batch(rng, runner.model, runner.loss, 5)
+    expected = run(runner, x, labels)
+    for batch in (np.asfortranarray(x), labels), (x.astype("f8"), labels), (x, labels.astype("i4")):
+        np.testing.assert_equal(run(runner, *batch), expected)
+    total, *_, gradients = run(runner, x[:0], labels[:0])
+    assert runner._dense and total == 0 and not gradients.any()
+    with raises(ShapeError):
+        runner.run(x, labels[1:], 5, None)
+    with raises(ShapeError):
+        runner.run(x.reshape(5, 2, 3), labels, 5, None)
+    with raises(BackendError, match="label 3"):
+        runner.run(x, np.full(5, 3), 5, None)
+
+
+@pytest.mark.parametrize("activation", ["relu", "silu"])
+def test_an_input_that_is_not_finite_reaches_the_loss(rng, activation):
+    runner = start([nn.Dense(4, activation=activation), nn.Dense(3)])
+    x, targets = draw_batch(rng, runner.model, runner.loss, 300)
+    x[299, 0] = np.nan
+    assert runner._dense and np.isnan(runner.run(x, targets, 300, None).total)
