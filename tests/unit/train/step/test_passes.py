@@ -40,6 +40,12 @@ MODELS: list[tuple[str, tuple[int, ...], dict[str, Any]]] = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def _without_dense_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Record small dense networks too, which would otherwise run in one call."""
+    monkeypatch.setattr("mpidl.train.step.passes.find_dense_passes", lambda *parts: None)
+
+
 def train(
     ops: Any, which: int, *, graphs: bool, dtype: Any = np.float32
 ) -> tuple[list[float], np.ndarray, MicroBatchRunner]:
