@@ -27,7 +27,7 @@ from mpidl.data.schema.missing import find_missing, mask_name
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, is_out_of_memory
-from mpidl.models.summary import summarize
+from mpidl.models.summary import sum_rows, summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime
 from mpidl.nn.layers.tiled import Tiled
@@ -44,6 +44,8 @@ from mpidl.task.device import score_outputs
 from mpidl.task.metrics import Sums
 
 EVALUATION = -1  # in place of the step, in the key of random numbers
+# Limits of `efficient_pass_size`: such a pass takes a few milliseconds on one core.
+SHORT_PASS_SAMPLES, SHORT_PASS_BYTES, SHORT_PASS_FLOPS = 8192, 16 << 20, 1 << 30
 TermSums = Mapping[str, tuple[float, float]]  # the sum and the count of each term
 OnBatch = Callable[[int, Scored], None]  # receives the index of a batch's first sample
 
@@ -96,11 +98,15 @@ class EpochAverage:
     def __init__(self, task: Task) -> None:
         self.task = task
         self._terms: dict[str, tuple[float, float]] = {}
-        self.seen = self._average(math.nan, 0.0, 0)
+        self._loss = math.nan
+        self._accuracy = 0.0
+        self._samples = 0
 
-    def _average(self, loss: float, accuracy: float, samples: int) -> Evaluation:
-        metrics = step_metrics(self.task, accuracy, self._terms)
-        return Evaluation(loss, samples, metrics, self.task.score(loss, metrics))
+    @property
+    def seen(self) -> Evaluation:
+        """The averages so far."""
+        metrics = step_metrics(self.task, self._accuracy, self._terms)
+        return Evaluation(self._loss, self._samples, metrics, self.task.score(self._loss, metrics))
 
     def add(
         self, loss: float, correct: float, count: int, *, first: bool, terms: TermSums | None = None
@@ -118,14 +124,13 @@ class EpochAverage:
         for name, (total, weight) in (terms or {}).items():
             old_total, old_weight = self._terms.get(name, (0.0, 0.0))
             self._terms[name] = old_total + total, old_weight + weight
-        before = 0 if first else self.seen.samples
-        samples = before + count
+        before = 0 if first else self._samples
+        self._samples = samples = before + count
         if not samples:
-            self.seen = self._average(math.nan, 0.0, 0)
+            self._loss, self._accuracy = math.nan, 0.0
             return
-        total_loss = (self.seen.loss * before if before else 0.0) + loss
-        total_correct = self.seen.metrics.get("accuracy", 0.0) * before + correct
-        self.seen = self._average(total_loss / samples, total_correct / samples, samples)
+        self._loss = ((self._loss * before if before else 0.0) + loss) / samples
+        self._accuracy = (self._accuracy * before + correct) / samples
 
     def epoch_means(self) -> dict[str, float]:
         """Return the means of the metrics that are reported once per epoch."""
@@ -154,9 +159,9 @@ class EpochAverage:
         except UNDECODABLE as error:
             what = f"cannot read the epoch's running metrics from the checkpoint: {error}"
             raise CheckpointError(what, remedy="use an earlier checkpoint") from error
-        loss = state.take_number("loss", math.nan)
-        accuracy = state.take_number("accuracy", 0.0)
-        self.seen = self._average(loss, accuracy, int(state.take_number("samples", 0)))
+        self._loss = state.take_number("loss", math.nan)
+        self._accuracy = state.take_number("accuracy", 0.0)
+        self._samples = int(state.take_number("samples", 0))
 
 
 def step_metrics(task: Task, accuracy: float, terms: TermSums | None = None) -> dict[str, float]:
@@ -185,6 +190,35 @@ def pass_size(model: Model, through: Forward) -> int:
             size //= 2
     # stages have the activations of one micro-batch at a time
     return min(most, size * getattr(through, "pieces", 1))
+
+
+def efficient_pass_size(model: Model, through: Forward, loss: Loss | None = None) -> int:
+    """Return the batch size, a power of two, from which the Python around a pass costs little.
+
+    For a small model it exceeds `pass_size`. It is 1 unless the layers and the loss are built in
+    and on one rank: only then is a sample known not to depend on the rest of its batch.
+    """
+    if loss is not None and not type(loss).__module__.startswith("mpidl.nn.losses."):
+        return 1
+    if not model._has_local_passes or isinstance(through, Tiled) or hasattr(through, "division"):
+        return 1
+    totals = sum_rows(list(summarize(model)))
+    outputs = math.prod(through.output_shape)
+    calls = -(-outputs // max(math.prod(model.output_shape), 1))  # the frames of a rollout
+    sample = 8 * (math.prod(model.input_shape) + outputs) + calls * totals.activation_bytes
+    fitting = min(SHORT_PASS_BYTES / max(sample, 1), SHORT_PASS_FLOPS / (calls * totals.flops + 1))
+    return 1 << int(math.log2(max(min(fitting, SHORT_PASS_SAMPLES), 1)))
+
+
+def choose_batch_limits(
+    model: Model, through: Forward, loss: Loss, context: Context
+) -> tuple[int, int]:
+    """Return the largest and the efficient batch size of an evaluation. Collective."""
+    efficient = efficient_pass_size(model, through, loss)
+    # Ranks with different layers or devices must agree on the batch size.
+    division = getattr(through, "division", None)  # of a DividedForward
+    among = context if division is None else division.context
+    return smallest(among.comm, max(pass_size(model, through), efficient)), efficient
 
 
 @contextmanager
@@ -299,10 +333,8 @@ def evaluate(
     through = through or task.through_samples(model)
     loss = task.loss_of_evaluation(loss)
     loss = loss if rows is None else rows.samples.divide_loss(loss)
-    # Ranks with different layers or devices must agree on the batch size.
-    division = getattr(through, "division", None)  # of a DividedForward
-    among = context if division is None else division.context
-    batch = smallest(among.comm, pass_size(model, through))
+    batch, efficient = choose_batch_limits(model, through, loss, context)
+    cut = partial(contiguous_batches, len(data), batch=batch, efficient=efficient)
     sums = np.zeros(task.sums)
     lenient = not isinstance(loss, RegressionLoss) or loss.leaves_out
     samples: CheckedSamples = (
@@ -311,7 +343,7 @@ def evaluate(
         else data
     )
     is_lockstep = model.parameters.gathers_in_passes or model.always_collective
-    may_split = bool(model.ops.memory) and division is None and not is_lockstep
+    may_split = bool(model.ops.memory) and not hasattr(through, "division") and not is_lockstep
     passes = _EvaluationPasses(model, through, loss, inputs, batch, may_split, on_batch)
     if isinstance(data, Reader) and data._varies:
         if is_lockstep and context.size > 1:
@@ -323,14 +355,14 @@ def evaluate(
     serving = model.parameters.storage.serving("evaluating")
     loss.runtime = model.runtime
     with context.fail_together("evaluating"), serving, preserving_key(model.runtime):
-        pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
+        pieces = list(cut(context.rank, context.size))
         if only is not None:
-            pieces = [list(contiguous_batches(len(samples), 0, 1, batch))[only]]
+            pieces = [list(cut(0, 1))[only]]
         for piece, arrays in zip(pieces, read_pieces(samples, pieces), strict=True):
             passes.add(sums, arrays, *piece)
         if is_lockstep:
             # The passes contain collectives, so ranks with fewer batches run dummy passes.
-            every = sum(1 for _ in contiguous_batches(len(samples), 0, 1, batch))
+            every = sum(1 for _ in cut(0, 1))
             most = math.ceil(every / context.size)
             for _ in range(most - len(pieces)):
                 through.forward(inputs.features(samples.read(0, 1)))
