@@ -3,6 +3,7 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdint.h>
+#include <string.h>
 #include <sys/types.h>
 #include <unistd.h>
 
@@ -25,6 +26,25 @@ void mpidl_shuffle_rows(int64_t *x, const int64_t *starts, const uint64_t *keys,
             row[i - 1] = row[j];
             row[j] = held;
         }
+    }
+}
+
+/* Shuffle a copy of each row as above, and write element s of all rows after element s - 1 of all
+ * rows. A row has `length` elements, or one more. `scratch` holds GROUP rows. */
+#define GROUP 16
+void mpidl_deal_rows(const int64_t *x, const int64_t *starts, const uint64_t *keys, int64_t *out,
+                     int64_t *scratch, int64_t rows, int64_t length) {
+    int64_t *last = out + rows * length;
+    for (int64_t first = 0; first < rows; first += GROUP) {
+        const int64_t count = rows - first < GROUP ? rows - first : GROUP;
+        int64_t local[GROUP + 1];
+        for (int64_t r = 0; r <= count; r++) local[r] = starts[first + r] - starts[first];
+        memcpy(scratch, x + starts[first], (size_t)local[count] * sizeof(int64_t));
+        mpidl_shuffle_rows(scratch, local, keys + first, count);
+        for (int64_t s = 0; s < length; s++)
+            for (int64_t r = 0; r < count; r++) out[s * rows + first + r] = scratch[local[r] + s];
+        for (int64_t r = 0; r < count; r++)
+            if (local[r + 1] - local[r] > length) *last++ = scratch[local[r] + length];
     }
 }
 

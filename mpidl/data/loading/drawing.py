@@ -242,6 +242,11 @@ class SampleOrder(Protocol):
     def lane_starts(self, lanes: Indices) -> Indices: ...
 
 
+def shuffle_keys(order: SampleOrder, epoch: int, lanes: Indices, first_step: int) -> native.Keys:
+    """Return the key with which each lane shuffles the window that begins at `first_step`."""
+    return native.keys(order.seed, _WINDOWS, epoch, lanes, first_step)
+
+
 class Drawing:
     """The samples that consecutive `lanes` (positions in the global batch) draw in one epoch.
 
@@ -356,8 +361,9 @@ class Drawing:
         """
         starts = np.concatenate(([0], lengths.cumsum()))
         if self.order.shuffle:
-            keys = native.keys(self.order.seed, _WINDOWS, self.epoch, self.lanes, low)
-            native.shuffle_rows(order, starts, keys)
+            native.shuffle_rows(
+                order, starts, shuffle_keys(self.order, self.epoch, self.lanes, low)
+            )
         return starts, order
 
     def _samples(self, owner: Indices, position: Indices) -> Indices:

@@ -27,6 +27,12 @@ CALLS: dict[str, Kernel] = {
     "shuffle_rows": Kernel(
         "loader", "x:int64 starts:int64 keys:uint64(rows) rows:size", None, (C,)
     ),
+    "deal_rows": Kernel(
+        "loader",
+        "x:int64 starts:int64 keys:uint64(rows) out:int64 scratch:int64 rows:size length:size",
+        None,
+        (C,),
+    ),
     "read_rows": Kernel(
         "loader",
         "file:size ranges:int64(count*2) offsets:int64(chunks) out:uint8 count:size chunks:size "
@@ -43,6 +49,7 @@ CALLS: dict[str, Kernel] = {
     ),
     "count_lzf_bytes": Kernel("chunks", "data:uint8(bytes) bytes:size", None, (C,)),
 }
+DEALT_ROWS = 16  # GROUP in loader.c
 FEW_RANGES = 32  # up to this many, Python checks them faster than NumPy
 THREAD_BYTES = 128 << 10  # a smaller read does not repay waking a thread
 _forked_threads: set[int] = set()
@@ -140,6 +147,20 @@ def shuffle_rows(x: Indices, starts: Indices, row_keys: Keys, *, use_c: bool = T
         j = starts[live] + ((drawn * np.uint64(i)) >> np.uint64(32)).astype(np.int64)
         last = starts[live] + i - 1
         x[last], x[j] = x[j], x[last]
+
+
+def deal_rows(x: Indices, starts: Indices, row_keys: Keys) -> Indices | None:
+    """Return the result of `shuffle_rows`, ordered by position in the row, and then by row.
+
+    The lengths of the rows must differ by at most 1. Returns None without the C library.
+    """
+    if (bound := _bound("deal_rows")) is None:
+        return None
+    length = len(x) // len(row_keys)
+    out, scratch = np.empty_like(x), np.empty(min(DEALT_ROWS * (length + 1), len(x)), np.int64)
+    binder, function = bound
+    function(*binder.pointers((x, starts, row_keys, out, scratch, len(row_keys), length)))
+    return out
 
 
 def count_lzf_bytes(data: NDArray[np.uint8], *, use_c: bool = True) -> int:
