@@ -26,7 +26,8 @@ from mpidl.train.step.device_update import SCALARS
 MAX_STEPS = 1024
 MAX_ROWS = 1 << 21  # of a burst's global batches together, unless one batch has more
 # Steps of vectors with at most this many products of a weight and a row are short on any GPU.
-SMALL_STEP, SMALL_STEPS = 1 << 26, 32
+SMALL_STEP, SMALL_STEPS = 1 << 28, 32
+GRAPH_STEPS = 8  # small steps in one graph, whose launch takes as long as two of its kernels
 _COUNT = list(vars(StepScalars())).index("count")
 
 
@@ -121,10 +122,17 @@ class DeviceBursts:
         ]
         divisor = self._feed.sampler.count(index)
         work = partial(self._work, cuts, buffers, divisor)
-        self._executor.run_graph(("burst", divisor), work, times)
+        if self.min_steps > 1 and times >= GRAPH_STEPS:
+            graphs, times = divmod(times, GRAPH_STEPS)
+            self._executor.run_graph(("bursts", divisor), partial(work, GRAPH_STEPS), graphs)
+        if times:
+            self._executor.run_graph(("burst", divisor), partial(work, 1), times)
 
-    def _work(self, cuts: list[int], buffers: list[MicroBatch], divisor: int) -> None:
-        """Enqueue the kernels of one step."""
+    def _work(self, cuts: list[int], buffers: list[MicroBatch], divisor: int, steps: int) -> None:
+        for _ in range(steps):
+            self._enqueue_step(cuts, buffers, divisor)
+
+    def _enqueue_step(self, cuts: list[int], buffers: list[MicroBatch], divisor: int) -> None:
         device, ops = self._device, self._ops
         scalars = self._executor.step.model.parameters.spare[:SCALARS]
         tables = scalars, self._table, self._cursor, device.inputs, self._order, *self._bytes
