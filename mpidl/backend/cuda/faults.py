@@ -9,7 +9,8 @@ from numpy.typing import NDArray
 
 from mpidl.backend.indices import check_ids, check_labels
 
-_CHECKS = {"embedding": check_ids, "loss": check_labels}  # by kernel family
+# By kernel family
+_CHECKS = {"embedding": check_ids, "loss": check_labels, "dense_passes": check_labels}
 # Never freed, because a queued kernel may write its report after the backend is gone.
 _blocks: list[NDArray[np.int64]] = []
 

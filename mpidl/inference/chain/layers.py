@@ -70,7 +70,8 @@ def _convert(graph: DenseGraph, layer: nn.Layer, x: Operand) -> Operand:
 
 
 def _read(layer: nn.Layer, name: str) -> Floats:
-    return np.asarray(layer.parameters.value(f"{layer.name}.{name}"))
+    value = layer.parameters.value(f"{layer.name}.{name}")
+    return np.asarray(layer.parameters.ops.to_host(value))
 
 
 def _reshape(graph: DenseGraph, layer: nn.Layer, x: Operand) -> Operand:
