@@ -16,6 +16,7 @@ from mpidl.backend.signature import (
     blocks,
     columns,
     each,
+    groups,
     packs,
     rows,
     strips,
@@ -108,6 +109,20 @@ OPTIM: dict[str, Kernel] = {
         each(),
         (PLAIN, CUDA),
     ),
+    "gather_step": Kernel(
+        "bursts",
+        "scalars:real(8) table:float64 cursor:int64(1) inputs:float64(width) order:int32 "
+        "all_x:uint8 all_y:uint8 x:uint8(rows*x_bytes) y:uint8(rows*y_bytes) width:size "
+        "offset:size rows:size x_bytes:size y_bytes:size threads:size",
+        each("threads"),
+        (PLAIN, CUDA),
+    ),
+    "record_step": Kernel(
+        "bursts",
+        f"local:real(8) sums:real(8) {_HELD} outcomes:float64 cursor:int64(1)",
+        each(),
+        (PLAIN, CUDA),
+    ),
     "controlled_sgd": Kernel(
         "optim",
         f"p:real(n) g:real(n) v:real(n) {_CONTROL} n:size momentum:number weight_decay:number "
@@ -159,6 +174,7 @@ _ROWS = "real(rows*cols)"
 _SEGMENTS = "real(parts*rows*cols)"
 _STATISTIC = "acc(parts*cols)"
 _RAMP = "low:double high:double leak:double"
+_STORED = "activations:real(depth*rows*pitch) deltas:real(depth*rows*pitch)"
 _TICKETS = "tickets:uint32(16*16*8)"
 _INT8 = "w:int8(panels*groups*32*4) base:int32(panels*32) scales:float32(panels*32)"
 _INT8_DENSE = (
@@ -419,6 +435,38 @@ KERNELS: dict[str, Kernel] = {
         (C,),
     ),
     "assign": Kernel("pointwise", "out:real(n) x:real?(n) n:size", None, (C,)),
+    "dense_passes": Kernel(
+        "dense_passes",
+        "values:real(length) gradients:real(length) layers:int64(5*depth) ramps:float64(3*depth) "
+        "x:real(rows*inputs) path_weights:float64?(inputs*outputs) path_bias:float64?(outputs) "
+        "offsets:real?(rows*outputs) labels:int64?(rows) hits:uint8?(rows) "
+        "targets:real?(rows*outputs) weights:real?(outputs) losses:real(rows*parts) length:size "
+        "depth:size rows:size inputs:size outputs:size parts:size kind:code scale:double "
+        "option:double present:double",
+        None,
+        (C,),
+    ),
+    "dense_tiles": Kernel(
+        "dense_passes",
+        "values:real layers:int64(5*depth) x:real(rows*inputs) "
+        "path_weights:float64?(inputs*outputs) path_bias:float64?(outputs) "
+        "offsets:real?(rows*outputs) labels:int64?(rows) hits:uint8?(rows) "
+        f"targets:real?(rows*outputs) weights:real?(outputs) losses:real {_STORED} depth:size "
+        "rows:size inputs:size outputs:size pitch:size warps:size height:size blocks:size "
+        "kind:code scale:number option:number present:number",
+        groups("blocks", items=1),
+        (PLAIN, CUDA),
+        indexes="outputs",
+    ),
+    "dense_sums": Kernel(
+        "dense_passes",
+        f"gradients:real layers:int64(5*depth) squares:int64(3*count) {_STORED} "
+        f"partial:real(count*parts*33*32) {_TICKETS} losses:real(rows*elements) hits:uint8?(rows) "
+        "scalars:real(8) depth:size count:size rows:size pitch:size elements:size parts:size "
+        "blocks:size",
+        blocks("blocks"),
+        (PLAIN, CUDA),
+    ),
     "gemm_each": Kernel(
         "gemm",
         "a:view a0:size a1:size a2:size b:view b0:size b1:size b2:size out:view c0:size c1:size "

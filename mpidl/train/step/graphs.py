@@ -12,14 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
 from mpidl.base.log import logger
 from mpidl.collectives import Group, all_reduce
-from mpidl.nn import Forward, Loss, Model
+from mpidl.nn import Forward, FrameLoss, Loss, Model
 from mpidl.nn.runtime import Activations
+from mpidl.task.distill import DistilledLoss
 
 T = TypeVar("T")
 MAX_GRAPHS = 8  # two input buffers each for a full batch, the last batch, and a few loss scales
@@ -65,17 +66,18 @@ class GraphCache:
         self._has_failed = False
         self._is_registered = False
 
-    def run(self, key: Hashable, work: Callable[[], T]) -> T:
-        """Run `work` or replay its graph, and return the result of `work`."""
-        graph = None if self._has_failed else self._find_or_capture(key, work)
-        if graph is None:
-            return self._run_eagerly(key, work)
+    def run(self, key: Hashable, work: Callable[[], T], times: int = 1) -> T:
+        """Run `work` or replay its graph this many times, and return the result of `work`."""
+        while (graph := None if self._has_failed else self._find_or_capture(key, work)) is None:
+            result = self._run_eagerly(key, work)
+            if not (times := times - 1):
+                return result
         graph.activations.uses += 1  # invalidates a pending backward pass in the same memory
-        graph.replay()
+        for _ in range(times):
+            graph.replay()
         if self._group is not None:
             self._group.launched("training step")
-        result: T = graph.result
-        return result
+        return cast(T, graph.result)
 
     def skip(self) -> None:
         """Take the place of `run` on a rank whose step has failed. All ranks then run eagerly."""
@@ -171,11 +173,16 @@ class GraphCache:
 
 def find_capture_obstacle(model: Model, loss: Loss, through: Forward) -> str:
     """Return why a CUDA graph cannot capture the passes of a model, or ""."""
-    if through is not model:
-        return "the task or a teacher wraps the model"
+    if isinstance(loss, DistilledLoss):
+        return "task.distill runs a teacher in each step"
+    if through is not model and not getattr(through, "capturable", False):
+        name = type(through).__name__
+        return f"task.name wraps the model in {name}, which does not set capturable = True"
     if not model.capturable:
         layers = [layer.name for layer in model.walk() if not layer.capturable]
         return f"the layer {layers[0]} cannot be captured" if layers else "the model is excluded"
+    if isinstance(loss, FrameLoss) and not loss.frame.capturable:
+        loss = loss.frame  # the one that the user has chosen
     return "" if loss.capturable else f"the loss {type(loss).__name__} cannot be captured"
 
 

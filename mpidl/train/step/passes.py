@@ -1,7 +1,8 @@
 """The forward pass, loss and backward pass of one micro-batch.
 
 On a GPU they are captured as a CUDA graph if the model and the strategy allow it. On a CPU the
-kernel calls are recorded once and replayed in the same way.
+kernel calls are recorded once and replayed in the same way, and a narrow dense network runs in a
+single call (`dense_passes.py`).
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
@@ -18,6 +21,7 @@ from mpidl.nn.logits import padded_logits
 from mpidl.nn.ownership import borrowing
 from mpidl.nn.parameters import Storage
 from mpidl.nn.runtime import Activations
+from mpidl.train.step.dense_passes import DensePasses, find_dense_passes
 from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache, find_capture_obstacle, located
 
 if TYPE_CHECKING:
@@ -54,7 +58,7 @@ class MicroBatchRunner:
         model: The model. Its gradients are written to its flat buffer.
         graphs: Capture or record the passes if the backend and all layers support it.
         through: A wrapper to call instead of the model, such as one that unrolls it over several
-            time steps. It disables graphs.
+            time steps. Like a layer, it must declare itself `capturable` or `recordable`.
 
     Attributes:
         obstacle: Why a CUDA graph cannot capture the passes, or "".
@@ -74,8 +78,9 @@ class MicroBatchRunner:
         elif not whole:
             self.obstacle = "the gradients are sharded, and the step needs the host"
         self.graphs = graphs and model.ops.captures and not self.obstacle
-        # A replay on the CPU repeats only kernel calls, and so neither a wrapper nor a collective.
-        may_record = graphs and self.through is model and not model.needs_collective and whole
+        # A replay on the CPU repeats only kernel calls, and so no collective.
+        may_record = graphs and not model.needs_collective and whole
+        may_record = may_record and getattr(self.through, "recordable", False)
         self.records = may_record and model.ops.records and model.recordable and loss.recordable
         self.cache = GraphCache(model)
         self._recorded: dict[tuple[object, ...], _Recorded] = {}
@@ -84,6 +89,10 @@ class MicroBatchRunner:
         is_plain = self.through is model and type(loss).__module__.startswith("mpidl.")
         self._may_be_lean = is_plain and any(layer.kind == "torch" for layer in model.layers)
         self._lean: LeanPasses | None = None
+        self._may_be_dense = graphs and whole and model.ops.records
+        self._may_fuse = whole and model.ops.name == "cupy"
+        self._dense: DensePasses | None = None
+        self._dense_form: tuple[object, ...] = ()  # of the samples that `_dense` takes
 
     def run(self, x: Array, targets: Array, count: int, ready: GradientsReady | None) -> LossResult:
         """Compute the gradients of one micro-batch, divided by `count`.
@@ -98,7 +107,11 @@ class MicroBatchRunner:
         Returns:
             The loss result, valid until the next call.
         """
-        if self.records:
+        if self._may_fuse and len(x):
+            self._find_fused(x, targets, count)
+        if self._is_dense(x, targets) and not self.graphs:
+            result = self._run_dense(x, targets, count)
+        elif self.records:
             result = self._repeat(x, targets, count)
         elif self.graphs:
             result = self._replay(x, targets, count)
@@ -106,6 +119,25 @@ class MicroBatchRunner:
             return self._eager(x, targets, count, ready)
         if ready is not None:
             ready(0, self.model.parameters.length)
+        return result
+
+    def _find_fused(self, x: Array, targets: Array, count: int) -> None:
+        """Look for dense passes on a GPU. They round differently, so they must take every batch."""
+        self._may_fuse = False
+        if self._reads(x, targets):
+            self._dense = find_dense_passes(self.model, self.loss, self.through)
+        if self._dense is not None:
+            self._eager(x, targets, count, None)  # checks the shapes
+            self._dense_form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
+
+    def _is_dense(self, x: Array, targets: Array) -> bool:
+        return self._dense is not None and len(x) >= self._dense.min_rows and self._fits(x, targets)
+
+    def _run_dense(self, x: Array, targets: Array, count: int) -> LossResult:
+        assert self._dense is not None
+        phases.enter("forward")
+        result = self._dense.run(x, targets, count)
+        phases.enter("backward")
         return result
 
     def _eager(
@@ -123,10 +155,21 @@ class MicroBatchRunner:
             result = self.loss(outputs, targets, count)
         self.model.ops.include(phases.enter, "backward")
         backward(result.gradient, ready)
+        if self._may_be_dense and type(x) is np.ndarray and self._reads(x, targets):
+            # This pass has checked the shapes. Both ways give the same bits.
+            self._may_be_dense = False
+            self._dense = find_dense_passes(model, self.loss, self.through)
+            self._dense_form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
         if self._may_be_lean:
             self._may_be_lean = False
             self._lean = self._find_lean_passes()
         return result
+
+    def _fits(self, x: Array, targets: Array) -> bool:
+        """Return whether arrays have the form for which the dense passes were found."""
+        form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
+        is_contiguous = x.flags.c_contiguous and targets.flags.c_contiguous
+        return form == self._dense_form and is_contiguous and len(x) == len(targets)
 
     def _find_lean_passes(self) -> LeanPasses | None:
         from mpidl.adapter.lean import LeanPasses, find_lean_module
@@ -166,4 +209,6 @@ class MicroBatchRunner:
         ops = self.model.ops
         self.model.runtime.rng_key(ops)  # random numbers are the only thing in a graph that changes
         key = (located(x), located(targets), count, self.loss.gradient_scale)
+        if self._is_dense(x, targets):
+            return self.cache.run(key, lambda: self._run_dense(x, targets, count))
         return self.cache.run(key, lambda: self._eager(x, targets, count, None))
