@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -24,6 +25,7 @@ from mpidl.task.spec import CUSTOM, reading_spec
 MAX_COLUMNS = 4096
 MAX_NAMED = 5  # columns in the warning
 TAIL_FACTOR = 3  # new data often exceed the long side of a skewed column several times
+JOINED_ROWS = 64  # NumPy reduces long rows much faster than short ones
 MISSED_ROWS = 10  # a sample of the training rows may have missed values that are this rare
 
 
@@ -129,9 +131,11 @@ def _count_distant(
     values: NDArray[Any], lowest: NDArray[np.float64], highest: NDArray[np.float64]
 ) -> NDArray[np.int64]:
     """Count the samples of (n, steps, columns) in which each column leaves its limits."""
-    # Usually none does, which the extremes show in a fraction of the time.
-    if values.size and ((values.min((0, 1)) >= lowest) & (values.max((0, 1)) <= highest)).all():
-        return np.zeros(len(lowest), np.int64)
+    if len(values) >= JOINED_ROWS and values.size:
+        # Usually none does, which the extremes show in a fraction of the time.
+        rows = values.reshape(-1, math.gcd(len(values), JOINED_ROWS), len(lowest))
+        if ((rows.min(axis=0) >= lowest) & (rows.max(axis=0) <= highest)).all():
+            return np.zeros(len(lowest), np.int64)
     return np.asarray(((values < lowest) | (values > highest)).any(axis=1).sum(axis=0))
 
 
