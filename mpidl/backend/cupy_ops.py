@@ -21,7 +21,6 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 from mpidl.backend.array import Array
 from mpidl.backend.cuda import sequence
 from mpidl.backend.cuda.checks.fast_paths import enabled_fast_paths
-from mpidl.backend.cuda.checks.gate import KernelGate
 from mpidl.backend.cuda.compress import DeviceCompressOps
 from mpidl.backend.cuda.conv import POOLING, DeviceConvOps
 from mpidl.backend.cuda.glue import DeviceGlueOps
@@ -82,7 +81,6 @@ class CupyOps(
     Args:
         local_rank: Index of the device, modulo the number of devices.
         tf32: Run float32 matmuls on tensor cores, which round operands to a 10-bit mantissa.
-        self_test: Test each kernel family before its first use.
     """
 
     name = "cupy"
@@ -94,7 +92,7 @@ class CupyOps(
     pass_samples = 1024
     largest_head = 256  # attention.cu keeps a head in the registers of a warp
 
-    def __init__(self, local_rank: int = 0, *, tf32: bool = False, self_test: bool = False) -> None:
+    def __init__(self, local_rank: int = 0, *, tf32: bool = False) -> None:
         load_cufft()
         self.device = local_rank % max(1, int(cp.cuda.runtime.getDeviceCount()))
         cp.cuda.Device(self.device).use()
@@ -104,11 +102,9 @@ class CupyOps(
         self.sms = count_sms()
         self.half_types = half_types(self.capability)
         self.fast_precision = self.half_types[-1].name if self.capability >= (7, 0) else ""
+        self._launcher = KernelLauncher()
         self.fast_paths = enabled_fast_paths(self.device)
         self.tf32 = tf32 and self.fast_paths["tf32"]
-        gate = KernelGate(self.device, self.fast_paths, tf32=self.tf32)
-        self._require_kernels = gate.require if self_test else None
-        self._launcher = KernelLauncher(require=self._require_kernels)
         self._products = make_products(tf32=self.tf32)
         self._stacks = None if self._products is None else StackedProducts(self._products)
         self._staging = PinnedStaging()
@@ -131,10 +127,14 @@ class CupyOps(
         if cp.cuda.runtime.getDevice() != self.device:
             cp.cuda.Device(self.device).use()
 
+    def gate_kernels(self, require: Callable[..., None]) -> None:
+        """Call `require` before the first use of each kernel family; see `KernelGate.require`."""
+        self._launcher.require = require
+
     def _test_kernels(self, families: Iterable[str], dtype: DTypeLike) -> None:
-        if self._require_kernels is not None:
+        if self._launcher.require is not None:
             self._use_device()
-            self._require_kernels(families, np.dtype(dtype))
+            self._launcher.require(families, np.dtype(dtype))
 
     def _check_indices(self) -> None:
         self._launcher.faults.check()

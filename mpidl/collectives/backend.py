@@ -144,9 +144,9 @@ def _agree(
         gpu: Index of the GPU that this process would use.
     """
     local, joined = choices[context.rank], join(choices)
+    if will_train and backend_name(name) == "auto" and (error := find_training_error(choices)):
+        raise BackendError(error.what, remedy=error.remedy, agreed=True)
     with context.fail_together("choosing a backend"):
-        if will_train and backend_name(name) == "auto" and (error := find_training_error(choices)):
-            raise error
         settle(name, joined, speaks=context.is_root)
     # If no rank has a GPU, rank 0's report stands for all.
     if local.is_lost and joined.backend != "numpy" and not context.is_root:

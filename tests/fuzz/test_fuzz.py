@@ -63,6 +63,7 @@ INSIDE = {
     "mpidl.comm.journal": "what this process has written into its memory",
     "mpidl.train.observers.trace": "what this process has written into its memory",
     "mpidl.backend.cuda.checks.prove": "what a child process of our own has written",
+    "mpidl.backend.cuda.checks.trials": "the argument that its parent process has written",
     "mpidl.backend.cuda.checks.verdict": "a file of the same user's cache, with types",
     "mpidl.cli.reproduce": "as mpidl.cli.provenance, of rank 0",
 }

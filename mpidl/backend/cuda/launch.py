@@ -57,13 +57,13 @@ class KernelLauncher:
 
     Args:
         long_indices: Use 64-bit indices for all arrays, not only for very large ones.
+
+    Attributes:
         require: Called before a family is compiled; see `KernelGate.require`.
     """
 
-    def __init__(
-        self, *, long_indices: bool = False, require: Callable[..., None] | None = None
-    ) -> None:
-        self._require = require
+    def __init__(self, *, long_indices: bool = False) -> None:
+        self.require: Callable[..., None] | None = None
         self._long_indices = long_indices
         self.faults = IndexFaults()
         self._callers: dict[str, _Caller] = {}
@@ -111,8 +111,8 @@ class KernelLauncher:
         family = KERNELS[name].family
         key = (family, dtype, defines)
         if key not in self._modules:
-            if self._require is not None:
-                self._require([family], dtype, long_indices="-DIDX=i64" in defines)
+            if self.require is not None:
+                self.require([family], dtype, long_indices="-DIDX=i64" in defines)
             types = f"-DREAL={REAL[dtype]}", f"-DACC={REAL[accumulator(dtype)]}"
             options = ("--std=c++17", *types, *defines)
             self._modules[key] = cp.RawModule(code=kernels.cuda_source(family), options=options)

@@ -34,7 +34,7 @@ class KernelVariant(NamedTuple):
     long_indices: bool = False
 
 
-class Trial(NamedTuple):
+class GpuTrial(NamedTuple):
     """One self-test.
 
     Attributes:
@@ -57,7 +57,8 @@ BASIC_NEEDS: tuple[Need, ...] = ((BASIC_FAMILY, KernelVariant(SINGLE)),)
 
 def list_all_needs(half_types: Sequence[np.dtype[Any]]) -> list[Need]:
     """Return every family in every dtype, and with 64-bit indices in two dtypes."""
-    variants = [KernelVariant(dtype) for dtype in (SINGLE, np.dtype(np.float64), *half_types)]
+    dtypes: list[np.dtype[Any]] = [SINGLE, np.dtype(np.float64), *half_types]
+    variants = [KernelVariant(dtype) for dtype in dtypes]
     variants.append(KernelVariant(SINGLE, tf32=True))
     variants += [KernelVariant(dtype, long_indices=True) for dtype in (SINGLE, half_types[-1])]
     families = {kernel.family for kernel in KERNELS.values()}
@@ -65,7 +66,7 @@ def list_all_needs(half_types: Sequence[np.dtype[Any]]) -> list[Need]:
     return [(family, variant) for family in sorted(families) for variant in variants]
 
 
-def list_trials(needs: Iterable[Need], capability: tuple[int, int]) -> list[Trial]:
+def list_trials(needs: Iterable[Need], capability: tuple[int, int]) -> list[GpuTrial]:
     """Return the tests for `needs`: kernels, then operations, then fast paths, simplest first."""
     trials = dict.fromkeys(trial for need in needs for trial in _cover_need(*need, capability))
     later = [*OPERATIONS, *(f"way {name}" for name in FAST_PATHS)]
@@ -74,21 +75,21 @@ def list_trials(needs: Iterable[Need], capability: tuple[int, int]) -> list[Tria
 
 def _cover_need(
     family: str, variant: KernelVariant, capability: tuple[int, int]
-) -> Iterator[Trial]:
+) -> Iterator[GpuTrial]:
     plain = variant._replace(tf32=False)
     for name in CASES:
         launched = KERNELS[(KERNELS[name].passes or (name,))[0]]
         if launched.family == family and CUDA in launched.backends and _takes(name, plain.dtype):
-            yield Trial(f"kernel {name}", plain)
+            yield GpuTrial(f"kernel {name}", plain)
     if plain.dtype == np.float64:  # the reference of the operations is in float32
         plain = plain._replace(dtype=SINGLE)
     for name, (own_family, _) in OPERATIONS.items():
         if own_family == family:
-            yield Trial(name, plain)
+            yield GpuTrial(name, plain)
     for name, path in FAST_PATHS.items():
         if family in (path.families or (BASIC_FAMILY,)) and _applies(path, variant, capability):
             tested = plain._replace(dtype=SINGLE) if path.single else plain
-            yield Trial(f"way {name}", variant if _has_tensor_kernels(path) else tested)
+            yield GpuTrial(f"way {name}", variant if _has_tensor_kernels(path) else tested)
 
 
 def _takes(kernel: str, dtype: np.dtype[Any]) -> bool:

@@ -16,7 +16,7 @@ from contextlib import nullcontext, suppress
 
 import msgspec
 
-from mpidl.backend.cuda.checks.needs import BASIC_NEEDS, Need, Trial, list_all_needs, list_trials
+from mpidl.backend.cuda.checks.needs import BASIC_NEEDS, GpuTrial, Need, list_all_needs, list_trials
 from mpidl.backend.cuda.checks.trials import AGAIN, BUSY, MARK, format_request, run_trial
 from mpidl.backend.cuda.checks.verdict import (
     COMPILING,
@@ -91,7 +91,7 @@ def prove(
     trials = list_trials(list_all_needs(half_types(capability)) if again else needs, capability)
     trials = [trial for trial in trials if trial.subject.removeprefix("way ") not in disabled]
 
-    def look_up() -> tuple[dict[str, TrialResult], list[Trial]]:
+    def look_up() -> tuple[dict[str, TrialResult], list[GpuTrial]]:
         """Return the cached results, and the tests that must still run."""
         names, cached = {trial.name for trial in trials}, None if again else load_verdict(gpu)
         known = {f.name: f for f in (cached.findings if cached else ()) if f.name in names}
@@ -122,7 +122,7 @@ def prove(
 
 def _try_all(
     device: int,
-    trials: Sequence[Trial],
+    trials: Sequence[GpuTrial],
     done: list[TrialResult],
     disabled: Collection[str],
     is_isolated: bool,
@@ -154,7 +154,9 @@ def _try_all(
     yield TrialResult(name="the GPU", problem=f"the self-test process crashed {RESTARTS} times")
 
 
-def _try_here(device: int, trials: Sequence[Trial], disabled: Collection[str]) -> list[TrialResult]:
+def _try_here(
+    device: int, trials: Sequence[GpuTrial], disabled: Collection[str]
+) -> list[TrialResult]:
     """Run tests in this process, on a stream that does not wait for the program's work."""
     from cupy.cuda import Stream
 

@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 
 from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, OPERATIONS
-from mpidl.backend.cuda.checks.needs import KernelVariant, Trial
+from mpidl.backend.cuda.checks.needs import GpuTrial, KernelVariant
 from mpidl.backend.cuda.checks.verdict import COMPILING
 from mpidl.backend.examples.compare import Draw, gap, try_kernel
 from mpidl.backend.examples.operations import ExampleInputs, Operation
@@ -42,7 +42,7 @@ def say(**record: Any) -> None:
     print(MARK + json.dumps(record), flush=True)
 
 
-def format_request(trials: Sequence[Trial], disabled: Iterable[str], *, compiles: bool) -> str:
+def format_request(trials: Sequence[GpuTrial], disabled: Iterable[str], *, compiles: bool) -> str:
     """Return the argument with which the process runs `trials`.
 
     Args:
@@ -65,7 +65,7 @@ def _configure(ops: Any, variant: KernelVariant, compile_kernel: Any = None) -> 
     return ops
 
 
-def _list_compilations(ops: Any, trials: Sequence[Trial]) -> list[tuple[Any, ...]]:
+def _list_compilations(ops: Any, trials: Sequence[GpuTrial]) -> list[tuple[Any, ...]]:
     """List the CUDA modules that the tests need, as arguments for `KernelLauncher.function`."""
     needed: dict[tuple[Any, ...], str] = {}
 
@@ -95,7 +95,7 @@ def _list_workloads(ops: Any, name: str) -> list[tuple[Operation, Any]]:
     return list(product((path.trial, *path.others), devices))
 
 
-def compile_all(ops: Any, trials: Sequence[Trial]) -> None:
+def compile_all(ops: Any, trials: Sequence[GpuTrial]) -> None:
     """Compile the kernels of `trials` in parallel, which can take minutes sequentially.
 
     CuPy caches the results. Compile errors are ignored here and reappear in the kernel's test.
@@ -113,7 +113,7 @@ def compile_all(ops: Any, trials: Sequence[Trial]) -> None:
             say(begin=COMPILING)  # heartbeat that resets the parent's timeout
 
 
-def run_trial(ops: Any, trial: Trial, report: Report) -> dict[str, Any]:
+def run_trial(ops: Any, trial: GpuTrial, report: Report) -> dict[str, Any]:
     """Run one test, and return the fields of its `TrialResult`, also if it raises an error."""
     from cupy.cuda import compiler
 
@@ -164,7 +164,7 @@ def _try_operation(ops: Any, operation: Operation, variant: KernelVariant) -> di
         ops.fast_paths.update(fast_paths)
 
 
-def _try_fast_path(ops: Any, name: str, trial: Trial, report: Report) -> dict[str, Any]:
+def _try_fast_path(ops: Any, name: str, trial: GpuTrial, report: Report) -> dict[str, Any]:
     """Compare a fast path with NumPy, and time it against its fallback."""
     path, variant = FAST_PATHS[name], trial.variant
     if missing := [other for other in path.needs if not ops.fast_paths[other]]:
@@ -213,7 +213,9 @@ def run(device: int, request: str) -> int:
         raise
     say(end="start")
     rows, disabled, compiles = json.loads(request)
-    trials = [Trial(subject, KernelVariant(np.dtype(name), *rest)) for subject, name, *rest in rows]
+    trials = [
+        GpuTrial(subject, KernelVariant(np.dtype(name), *rest)) for subject, name, *rest in rows
+    ]
     ops.fast_paths.update(dict.fromkeys(disabled, False))
     if compiles:
         say(begin=COMPILING)

@@ -35,7 +35,7 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """The result of one GPU self-test.
 
     Attributes:
-        name: What was tested; see `Trial.name`.
+        name: What was tested; see `GpuTrial.name`.
         gap: Error against NumPy as a multiple of the rounding tolerance. Above 1 is a failure.
         seconds: Run time with the fast path, or 0 if it was not timed.
         without: Run time in seconds with the fallback.
