@@ -103,14 +103,14 @@ def load_library() -> tuple[ctypes.CDLL, str] | None:
     """Load the best C library for this processor.
 
     Unless the user has set OMP_WAIT_POLICY, idle OpenMP threads spin only long enough to bridge the
-    gap between two kernels, and then sleep: longer spinning would take cores from other work.
+    gap between two small steps, and then sleep: longer spinning would take cores from other work.
 
     Returns:
         The library and its instruction-set level, or None if no library can be loaded.
     """
     if "OMP_WAIT_POLICY" not in os.environ:
         os.environ["OMP_WAIT_POLICY"] = "passive"
-        os.environ.setdefault("GOMP_SPINCOUNT", "10000")  # 0.1 to 0.5 ms
+        os.environ.setdefault("GOMP_SPINCOUNT", "50000")  # 0.25 to 2.5 ms, by processor
     for level in supported_levels():
         try:
             return ctypes.CDLL(str(library_path(level))), level
