@@ -10,10 +10,13 @@ import shutil
 import numpy as np
 import pytest
 
+from mpidl import nn
 from mpidl.backend.examples import CASES
 from mpidl.backend.examples.compare import try_kernel
 from mpidl.backend.signature import C
 from mpidl.backend.table import KERNELS
+from mpidl.train.step import dense_passes
+from mpidl.train.step.passes import MicroBatchRunner
 from tests.arm.emulated import COMPILER, EMULATOR, EmulatedOps
 from tests.unit.backend.drawn_operations import OPERATIONS, check_operation
 from tests.unit.backend.exact_activations import KINDS, check_activation
@@ -73,3 +76,18 @@ def test_kernels_without_a_numpy_twin_agree_with_the_general_path(arm, name):
     for seed in range(8):
         check_operation(arm, name, (np.float32, np.float64)[seed % 2], seed)
     assert arm.calls > before
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("activation", ["relu", "silu", "gelu"])
+def test_dense_passes_have_the_bits_of_the_layers(arm, activation, dtype, rng, monkeypatch):
+    monkeypatch.setattr(dense_passes, "NumpyOps", EmulatedOps)
+    model = nn.Model([nn.Dense(21, activation=activation), nn.Dense(5)], (7,), arm, dtype=dtype)
+    runner = MicroBatchRunner(model, nn.MSELoss(arm), graphs=True)
+    x, targets = (rng.normal(size=(600, size)).astype(dtype) for size in (7, 5))
+    expected = runner.run(x, targets, 600, None).total, model.parameters.gradients.copy()
+    model.parameters.gradients[...] = 0
+    calls = arm.calls
+    total = runner.run(x, targets, 600, None).total
+    assert arm.calls == calls + 1
+    np.testing.assert_equal((total, model.parameters.gradients), expected)
