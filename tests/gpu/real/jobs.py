@@ -19,7 +19,7 @@ class Job:
     Attributes:
         tolerance: The largest difference from a run on the CPU; 0 if the script checks itself.
         needs: The optional packages that it imports.
-        runs_emulated: False if it needs a driver or the real NCCL, or has tests of its own.
+        runs_emulated: False if it needs a driver, the real NCCL or sparse tensors, or is a test.
     """
 
     script: str
@@ -209,6 +209,7 @@ MODELS = {
         mpidl shard r.npz --split 0.9,0.1 --out data/ratings; example ratings a""",
         AMPLIFIED,
         TORCH,
+        runs_emulated=False,
     ),
     "tensor-basis": Job(
         """cp examples/tensor-basis/*.* .; python make_data.py
