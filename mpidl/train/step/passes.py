@@ -12,11 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import numpy as np
-
 from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
+from mpidl.nn.fields import FieldBatch
 from mpidl.nn.logits import padded_logits
 from mpidl.nn.ownership import borrowing
 from mpidl.nn.parameters import Storage
@@ -155,7 +154,7 @@ class MicroBatchRunner:
             result = self.loss(outputs, targets, count)
         self.model.ops.include(phases.enter, "backward")
         backward(result.gradient, ready)
-        if self._may_be_dense and type(x) is np.ndarray and self._reads(x, targets):
+        if self._may_be_dense and self._reads(x, targets):
             # This pass has checked the shapes. Both ways give the same bits.
             self._may_be_dense = False
             self._dense = find_dense_passes(model, self.loss, self.through)
@@ -200,6 +199,8 @@ class MicroBatchRunner:
 
     def _reads(self, x: Array, targets: Array) -> bool:
         """Return whether a pass reads these arrays directly, without a converted copy."""
+        if isinstance(x, FieldBatch):
+            return False
         dtype = self.model.parameters.compute_dtype
         x_dtype = "int64" if self.model.takes_ids else dtype
         wanted = (x, x_dtype), (targets, self.loss.target_dtype(dtype))

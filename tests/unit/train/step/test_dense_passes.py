@@ -13,6 +13,7 @@ from mpidl.backend import kernels
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import BackendError, ShapeError
 from mpidl.models.architectures import ActivationName
+from mpidl.nn.fields import FieldBatch
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
 from mpidl.train.step import dense_passes
 from mpidl.train.step.passes import MicroBatchRunner
@@ -216,3 +217,12 @@ def test_an_input_that_is_not_finite_reaches_the_loss(rng, activation):
     x, targets = draw_batch(rng, runner.model, runner.loss, 300)
     x[299, 0] = np.nan
     assert runner._dense and np.isnan(runner.run(x, targets, 300, None).total)
+
+
+def test_a_batch_of_fields_goes_through_the_layers(ops):
+    model = nn.Model([nn.Dense(1)], (3,), ops)
+    model.parameters.assign("dense1.weight", 1)
+    runner = MicroBatchRunner(model, nn.MSELoss(ops), graphs=ops.records)
+    a, b, targets = (ops.xp.ones((2, size), "f4") for size in (1, 2, 1))
+    batch = FieldBatch({"a": a, "b": b})
+    assert [runner.run(batch, targets, 2, None).total for _ in range(3)] == [8] * 3
