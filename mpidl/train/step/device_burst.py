@@ -122,7 +122,7 @@ class DeviceBursts:
         ]
         divisor = self._feed.sampler.count(index)
         work = partial(self._work, cuts, buffers, divisor)
-        if self.min_steps > 1 and times >= GRAPH_STEPS:
+        if self.min_steps > 1 and times >= GRAPH_STEPS**2:  # fewer would not repay its capture
             graphs, times = divmod(times, GRAPH_STEPS)
             self._executor.run_graph(("bursts", divisor), partial(work, GRAPH_STEPS), graphs)
         if times:
