@@ -22,6 +22,7 @@ from mpidl.base.accelerator.gpus import current_gpu, hardware_id
 from mpidl.base.accelerator.process import this_process
 from mpidl.base.log import logger
 from mpidl.comm.context import Context
+from mpidl.errors import BackendError
 
 _notice_once, _warn_once = cache(logger.notice), cache(logger.warning)
 

@@ -112,7 +112,8 @@ class KernelLauncher:
         key = (family, dtype, defines)
         if key not in self._modules:
             if self.require is not None:
-                self.require([family], dtype, long_indices="-DIDX=i64" in defines)
+                is_long = "-DIDX=i64" in defines
+                self.require([family], dtype, long_indices=is_long, is_launching=True)
             types = f"-DREAL={REAL[dtype]}", f"-DACC={REAL[accumulator(dtype)]}"
             options = ("--std=c++17", *types, *defines)
             self._modules[key] = cp.RawModule(code=kernels.cuda_source(family), options=options)

@@ -324,6 +324,14 @@ def test_without_a_writable_cache_a_process_runs_each_test_once(gpu, tmp_path, m
     assert nn.Model([nn.Dense(2)], (3,), ops).forward(np.ones((1, 3)))[0].shape == (1, 2)
 
 
+@pytest.mark.slow
+def test_a_wrong_kernel_of_a_fast_path_is_never_launched(gpu):
+    """The caller has not asked for the test before it chose the path."""
+    gpu("dense_tiles=wrong")
+    with pytest.raises(BackendError, match="dense_passes"):
+        create_ops("cupy")._launcher.function("dense_tiles", needs.SINGLE, "-DIDX=int")
+
+
 def list_cached():
     return {finding.subject for finding in verdict.load_verdict(verdict.identity(0)).findings}
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
 from mpidl.backend.cuda.checks.needs import SINGLE, KernelVariant, Need
 from mpidl.backend.cuda.checks.prove import prove
 from mpidl.base.accelerator.process import this_process
@@ -27,9 +28,17 @@ class KernelGate:
         self._passed: set[Need] = set()
 
     def require(
-        self, families: Iterable[str], dtype: np.dtype[Any], *, long_indices: bool = False
+        self,
+        families: Iterable[str],
+        dtype: np.dtype[Any],
+        *,
+        long_indices: bool = False,
+        is_launching: bool = False,
     ) -> None:
         """Test the families that are new to this backend, on the current GPU.
+
+        Args:
+            is_launching: Whether it is too late for the fallback of these families' fast paths.
 
         Raises:
             BackendError: A kernel without a fallback has failed.
@@ -42,7 +51,7 @@ class KernelGate:
         verdict = prove(self._device, needs, disabled=disabled, is_open=True)
         problem = verdict.problem
         for name, reason in verdict.unused.items():
-            if long_indices:  # only the launch of the path's kernel reveals this variant
+            if is_launching and FAST_PATHS[name].kernels:
                 problem = problem or f"{name} fails on it ({reason})"
                 continue
             self._fast_paths[name] = False
