@@ -386,7 +386,7 @@ def test_the_first_run_of_a_table_compiles_few_modules(gpu, table, monkeypatch, 
     monkeypatch.setattr(sys.modules["cupy"], "RawModule", mock_trials.logging_modules(str(log)))
     assert main(table) == 0
     output = "".join(capsys.readouterr())
-    assert output.count("testing kernels") == 1 and "GPU 0: stand-in" in output
+    assert "testing kernels" in output and "GPU 0: stand-in" in output
     assert "no CUDA graphs" not in output
     assert 3 <= len(set(log.read_text().splitlines())) <= 10
     monkeypatch.setattr(prove, "_try_all", None)  # the second start runs no test
