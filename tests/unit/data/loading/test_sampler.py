@@ -119,3 +119,23 @@ def test_evaluation_sees_each_sample_once(samples: int, size: int, batch: int) -
     ]
     assert [i for piece in pieces for i in range(*piece)] == list(range(samples))
     assert all(0 < stop - start <= batch for start, stop in pieces)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_cached_epoch_is_dealt_in_the_general_order(seed):
+    rng = np.random.default_rng(seed)
+    batch = int(rng.integers(3, 70))
+    size = int(rng.integers(1, 4))
+    sampler = LaneSampler(
+        int(rng.integers(batch, 6 * batch)),
+        batch,
+        int(rng.integers(size)),
+        size,
+        seed,
+        window=None,
+        order=("lanes", "blocks")[seed % 2],
+        drop_last=seed % 3 == 0,
+    )
+    for epoch, first in ((0, 0), (5, sampler.steps - 1)):
+        (fast,), (general,) = sampler.windows(epoch, first), sampler._draw_windows(epoch, first)
+        np.testing.assert_equal(vars(fast), vars(general))
