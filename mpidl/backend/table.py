@@ -16,7 +16,6 @@ from mpidl.backend.signature import (
     blocks,
     columns,
     each,
-    groups,
     packs,
     rows,
     strips,
@@ -174,7 +173,6 @@ _ROWS = "real(rows*cols)"
 _SEGMENTS = "real(parts*rows*cols)"
 _STATISTIC = "acc(parts*cols)"
 _RAMP = "low:double high:double leak:double"
-_STORED = "activations:real(depth*rows*pitch) deltas:real(depth*rows*pitch)"
 _TICKETS = "tickets:uint32(16*16*8)"
 _INT8 = "w:int8(panels*groups*32*4) base:int32(panels*32) scales:float32(panels*32)"
 _INT8_DENSE = (
@@ -445,27 +443,6 @@ KERNELS: dict[str, Kernel] = {
         "option:double present:double",
         None,
         (C,),
-    ),
-    "dense_tiles": Kernel(
-        "dense_passes",
-        "values:real layers:int64(5*depth) x:real(rows*inputs) "
-        "path_weights:float64?(inputs*outputs) path_bias:float64?(outputs) "
-        "offsets:real?(rows*outputs) labels:int64?(rows) hits:uint8?(rows) "
-        f"targets:real?(rows*outputs) weights:real?(outputs) losses:real {_STORED} depth:size "
-        "rows:size inputs:size outputs:size pitch:size warps:size height:size blocks:size "
-        "kind:code scale:number option:number present:number",
-        groups("blocks", items=1),
-        (PLAIN, CUDA),
-        indexes="outputs",
-    ),
-    "dense_sums": Kernel(
-        "dense_passes",
-        f"gradients:real layers:int64(5*depth) squares:int64(3*count) {_STORED} "
-        f"partial:real(count*parts*33*32) {_TICKETS} losses:real(rows*elements) hits:uint8?(rows) "
-        "scalars:real(8) depth:size count:size rows:size pitch:size elements:size parts:size "
-        "blocks:size",
-        blocks("blocks"),
-        (PLAIN, CUDA),
     ),
     "gemm_each": Kernel(
         "gemm",

@@ -9,8 +9,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend.indices import check_ids, check_labels
 
-# By kernel family
-_CHECKS = {"embedding": check_ids, "loss": check_labels, "dense_passes": check_labels}
+_CHECKS = {"embedding": check_ids, "loss": check_labels}  # by kernel family
 # Never freed, because a queued kernel may write its report after the backend is gone.
 _blocks: list[NDArray[np.int64]] = []
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.backend.contract.compress import STEP_LIMIT
 from mpidl.backend.contract.conv import ConvGeometry, PoolGeometry
 from mpidl.backend.contract.int8 import pack_int8
-from mpidl.backend.examples import augment, dense_passes
+from mpidl.backend.examples import augment
 from mpidl.backend.kernels import codes, structs
 from mpidl.backend.plain import PLAIN
 from mpidl.backend.table import KERNELS
@@ -495,8 +495,6 @@ CASES: dict[str, Case] = {
     "adam_direction": adam_direction,
     "sparse_sgd": sparse_sgd,
     "step_control": step_control,
-    "dense_tiles": dense_passes.dense_tiles,
-    "dense_sums": dense_passes.dense_sums,
     "gather_step": gather_step,
     "record_step": record_step,
     "controlled_sgd": controlled_sgd,

@@ -14,12 +14,11 @@ from mpidl.backend.table import KERNELS
 
 WORST = 1e30  # error reported for a NaN or infinite mismatch
 Draw = tuple[int, int, int, int]  # the three sizes of a case, and the seed
-_WIDE_FAMILIES = "optim", "conv2d", "int8", "bursts", "dense_passes"
 
 
 def stores_halves(name: str) -> bool:
     """Return whether a kernel supports 16-bit arrays."""
-    return name not in PACKED and KERNELS[name].family not in _WIDE_FAMILIES
+    return name not in PACKED and KERNELS[name].family not in ("optim", "conv2d", "int8")
 
 
 def on_device(ops: Any, name: str, args: Args, dtype: Any) -> Args:

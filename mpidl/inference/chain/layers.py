@@ -70,8 +70,7 @@ def _convert(graph: DenseGraph, layer: nn.Layer, x: Operand) -> Operand:
 
 
 def _read(layer: nn.Layer, name: str) -> Floats:
-    value = layer.parameters.value(f"{layer.name}.{name}")
-    return np.asarray(layer.parameters.ops.to_host(value))
+    return np.asarray(layer.parameters.value(f"{layer.name}.{name}"))
 
 
 def _reshape(graph: DenseGraph, layer: nn.Layer, x: Operand) -> Operand:

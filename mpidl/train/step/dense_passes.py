@@ -26,7 +26,6 @@ MAX_LAYER_BYTES = 40 << 10
 MAX_BYTES = 128 << 10
 MAX_THREADED_BYTES = 320 << 10
 ROWS_PER_THREAD = 128
-MAX_DEVICE_BYTES = 2 << 20
 _LOSSES = nn.CrossEntropy, nn.MSELoss, nn.MAELoss, nn.HuberLoss, nn.RelativeL2Loss
 _ABSENT = -1  # in place of a bias or an activation
 
@@ -64,59 +63,54 @@ class DensePasses:
 
         The result has no gradient of the outputs; see `MicroBatchRunner.run` for the rest.
         """
-        rows, outputs = len(x), self._sizes[1]
-        x, path = self._split(x)
-        compared, elements, settings = self._describe_loss(targets, count)
-        labels, hits, _, weights = compared
-        if labels is not None:
-            check_labels(labels, outputs)
-        parts = 1 if weights is None else elements
+        loss, rows, (inputs, outputs) = self._loss, len(x), self._sizes
+        path: tuple[Array | None, ...] = None, None, None
+        if self._path is not None and self._path.linear is not None:
+            path = *self._path.linear, None
+        elif self._path is not None:
+            x, offsets = self._path.split(x)
+            path = None, None, offsets
+
+        hits = weights = None
+        elements = parts = 1
+        if loss.targets == "classes":
+            check_labels(targets, outputs)
+            hits = self._space.get("hits", (rows,), np.uint8)
+            compared = targets, hits, None
+            kind, option, present = 0, loss.options.label_smoothing, 0.0
+            if loss.weights is not None:
+                weights = loss.weights[:-1].astype(x.dtype)
+        else:
+            compared = None, None, targets
+            kind, option, present = PAIR_LOSSES[loss.kind], loss.threshold, loss.present or 0.0
+            if loss.averages_elements:
+                elements = outputs
+                if len(loss._weights):
+                    weights, parts = loss._weights.astype(x.dtype), outputs
+
         losses = self._space.get("losses", (rows * parts,), x.dtype)
         storage = self._parameters.storage
-        arrays = storage.values, storage.gradients, *self._chain, x, *path, *compared, losses
-        sizes = storage.values.size, len(self._chain[0]), rows, *self._sizes, parts
-        self._loss.ops.launch("dense_passes", *arrays, *sizes, *settings)
+        arrays = storage.values, storage.gradients, *self._chain, x, *path, *compared, weights
+        sizes = storage.values.size, len(self._chain[0]), rows, inputs, outputs, parts
+        scale = loss.gradient_scale / max(count, 1) / elements
+        loss.ops.launch("dense_passes", *arrays, losses, *sizes, kind, scale, option, present)
         if weights is not None and hits is None:
-            losses = losses.reshape(rows, -1) @ weights
+            losses = losses.reshape(rows, outputs) @ weights
         return nn.LossResult(self._no_gradient, rows, losses, elements, hits)
-
-    def _split(self, x: Array) -> tuple[Array, tuple[Array | None, ...]]:
-        """Return the network's inputs, and the arguments path_weights, path_bias and offsets."""
-        if self._path is None:
-            return x, (None, None, None)
-        if self._path.linear is not None:
-            return x, (*self._path.linear, None)
-        x, offsets = self._path.split(x)
-        return x, (None, None, offsets)
-
-    def _describe_loss(
-        self, targets: Array, count: int
-    ) -> tuple[tuple[Any, ...], int, tuple[int, float, float, float]]:
-        """Return the arguments of the kernels that concern the loss.
-
-        Returns:
-            The labels, hits, targets and weights; the number of elements over which a sample's loss
-            is a mean; and the kind, scale, option and present.
-        """
-        loss, dtype = self._loss, self._parameters.dtype
-        scale = loss.gradient_scale / max(count, 1)
-        if loss.targets == "classes":
-            hits = self._space.get("hits", (len(targets),), np.uint8)
-            weights = None if loss.weights is None else loss.weights[:-1].astype(dtype)
-            return (targets, hits, None, weights), 1, (0, scale, loss.options.label_smoothing, 0.0)
-        elements = self._sizes[1] if loss.averages_elements else 1
-        has_weights = loss.averages_elements and len(loss._weights)
-        weights = loss._weights.astype(dtype) if has_weights else None
-        settings = PAIR_LOSSES[loss.kind], scale / elements, loss.threshold, loss.present or 0.0
-        return (None, None, targets, weights), elements, settings
 
 
 def find_dense_passes(model: nn.Model, loss: nn.Loss, through: nn.Forward) -> DensePasses | None:
-    """Return the passes of a narrow dense network, or None if its layers must run."""
+    """Return the passes of a narrow dense network on a CPU, or None if its layers must run."""
     ops, parameters = model.ops, model.parameters
+    if type(ops) is not NumpyOps or not ops.has_c_kernels or ops.rounds_operands:
+        return None
     if type(model) is not nn.Model or type(parameters.storage) is not WholeStorage:
         return None
-    if parameters.values.nbytes > MAX_DEVICE_BYTES or parameters.compute_dtype != parameters.dtype:
+    threads = ops._settings[0] if ops._settings else 1
+    nbytes = parameters.values.nbytes
+    largest = max((slot.stop - slot.start for slot in parameters.slots.values()), default=0)
+    is_narrow = nbytes <= MAX_BYTES and largest * parameters.dtype.itemsize <= MAX_LAYER_BYTES
+    if not (is_narrow or (threads > 1 and nbytes <= MAX_THREADED_BYTES)):
         return None
     if len(model.output_shape) != 1 or loss.ops is not ops or not _has_kernel(loss):
         return None
@@ -127,22 +121,6 @@ def find_dense_passes(model: nn.Model, loss: nn.Loss, through: nn.Forward) -> De
         return None
     if any("forward" in vars(part) for part in (through, model, *model.walk())):
         return None  # a program has wrapped that method
-    if ops.name == "cupy":
-        from mpidl.train.step.device_dense_passes import DeviceDensePasses, has_device_kernels
-
-        if (chain := _list_layers(model)) and has_device_kernels(
-            ops, loss, *chain, parameters.dtype
-        ):
-            return DeviceDensePasses(through, loss, *chain)
-        return None
-    if type(ops) is not NumpyOps or not ops.has_c_kernels or ops.rounds_operands:
-        return None
-    threads = ops._settings[0] if ops._settings else 1
-    nbytes = parameters.values.nbytes
-    largest = max((slot.stop - slot.start for slot in parameters.slots.values()), default=0)
-    is_narrow = nbytes <= MAX_BYTES and largest * parameters.dtype.itemsize <= MAX_LAYER_BYTES
-    if not (is_narrow or (threads > 1 and nbytes <= MAX_THREADED_BYTES)):
-        return None
     if (chain := _list_layers(model)) is None or _is_mostly_thin(chain[0]):
         return None
     return DensePasses(through, loss, *chain, 1 if is_narrow else ROWS_PER_THREAD * threads)
@@ -179,15 +157,16 @@ def _list_layers(model: nn.Model) -> tuple[NDArray[np.int64], NDArray[np.float64
     if graph is None or not graph.is_chain():
         return None
 
-    dense_layers = (layer for layer in model.walk() if type(layer) is nn.Dense)
+    def locate(view: NDArray[Any] | None) -> int:
+        if view is None:
+            return _ABSENT
+        return (view.ctypes.data - np.asarray(parameters.values).ctypes.data) // view.itemsize
+
     layers: list[list[int]] = []
     ramps: list[list[float]] = []
     for operation in (step.operation for step in graph.steps[1:]):
         if isinstance(operation, Matmul):
-            name = next(dense_layers).name
-            slots = (parameters.slots.get(f"{name}.{part}") for part in ("weight", "bias"))
-            starts = [_ABSENT if slot is None else slot.start for slot in slots]
-            layers.append([*operation.weight.shape, *starts, _ABSENT])
+            layers.append([*operation.weight.shape, *map(locate, operation), _ABSENT])
             ramps.append([0.0, 0.0, 0.0])
         elif isinstance(operation, Nonlinearity) and layers and layers[-1][-1] == _ABSENT:
             layers[-1][-1], *ramps[-1] = operation.arguments

@@ -89,7 +89,6 @@ class MicroBatchRunner:
         self._may_be_lean = is_plain and any(layer.kind == "torch" for layer in model.layers)
         self._lean: LeanPasses | None = None
         self._may_be_dense = graphs and whole and model.ops.records
-        self._may_fuse = whole and model.ops.name == "cupy"
         self._dense: DensePasses | None = None
         self._dense_form: tuple[object, ...] = ()  # of the samples that `_dense` takes
 
@@ -106,10 +105,10 @@ class MicroBatchRunner:
         Returns:
             The loss result, valid until the next call.
         """
-        if self._may_fuse and len(x):
-            self._find_fused(x, targets, count)
-        if self._is_dense(x, targets) and not self.graphs:
-            result = self._run_dense(x, targets, count)
+        if self._dense is not None and len(x) >= self._dense.min_rows and self._fits(x, targets):
+            phases.enter("forward")
+            result = self._dense.run(x, targets, count)
+            phases.enter("backward")
         elif self.records:
             result = self._repeat(x, targets, count)
         elif self.graphs:
@@ -118,25 +117,6 @@ class MicroBatchRunner:
             return self._eager(x, targets, count, ready)
         if ready is not None:
             ready(0, self.model.parameters.length)
-        return result
-
-    def _find_fused(self, x: Array, targets: Array, count: int) -> None:
-        """Look for dense passes on a GPU. They round differently, so they must take every batch."""
-        self._may_fuse = False
-        if self._reads(x, targets):
-            self._dense = find_dense_passes(self.model, self.loss, self.through)
-        if self._dense is not None:
-            self._eager(x, targets, count, None)  # checks the shapes
-            self._dense_form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
-
-    def _is_dense(self, x: Array, targets: Array) -> bool:
-        return self._dense is not None and len(x) >= self._dense.min_rows and self._fits(x, targets)
-
-    def _run_dense(self, x: Array, targets: Array, count: int) -> LossResult:
-        assert self._dense is not None
-        phases.enter("forward")
-        result = self._dense.run(x, targets, count)
-        phases.enter("backward")
         return result
 
     def _eager(
@@ -210,6 +190,4 @@ class MicroBatchRunner:
         ops = self.model.ops
         self.model.runtime.rng_key(ops)  # random numbers are the only thing in a graph that changes
         key = (located(x), located(targets), count, self.loss.gradient_scale)
-        if self._is_dense(x, targets):
-            return self.cache.run(key, lambda: self._run_dense(x, targets, count))
         return self.cache.run(key, lambda: self._eager(x, targets, count, None))

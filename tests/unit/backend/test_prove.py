@@ -327,9 +327,9 @@ def test_without_a_writable_cache_a_process_runs_each_test_once(gpu, tmp_path, m
 @pytest.mark.slow
 def test_a_wrong_kernel_of_a_fast_path_is_never_launched(gpu):
     """The caller has not asked for the test before it chose the path."""
-    gpu("dense_tiles=wrong")
-    with pytest.raises(BackendError, match="dense_passes"):
-        create_ops("cupy")._launcher.function("dense_tiles", needs.SINGLE, "-DIDX=int")
+    gpu("grouped_forward=wrong")
+    with pytest.raises(BackendError, match="grouped"):
+        create_ops("cupy")._launcher.function("grouped_forward", needs.SINGLE, "-DIDX=int")
 
 
 def list_cached():

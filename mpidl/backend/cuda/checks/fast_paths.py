@@ -98,14 +98,6 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         needs=("cublaslt",),
     ),
     "graphs": GpuFastPath("CUDA graphs", "eager launches", operations.graph, needs=("cublaslt",)),
-    "dense_passes": GpuFastPath(
-        "training passes of narrow dense networks in two kernels",
-        "a matmul for each layer",
-        operations.whole_sum,  # the cases of the two kernels are its test
-        ("dense_passes",),
-        timed=False,
-        single=True,
-    ),
     "matrix_modes": GpuFastPath(
         "truncated Fourier transforms as matmuls",
         "cuFFT, without CUDA graphs",
