@@ -2,8 +2,8 @@
 # The environment of `make test-gpu` and `make bench-gpu`.
 #     gpu_python.sh run ARGUMENT...    runs Python with mpidl, CuPy and an MPI
 #     gpu_python.sh download           fills WHEELS for a machine without a network
-# If the folder WHEELS exists, `run` adds its wheels and mpidl to the packages of python3, which must
-# have CuPy. It installs into $MPIDL_VENV/offline, and changes nothing else.
+# If the folder WHEELS exists, `run` adds its wheels and mpidl to the packages of python3, which
+# must have CuPy. It installs them into $MPIDL_VENV/offline.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 venv=${MPIDL_VENV:-.venv} wheels=${WHEELS:-build/wheels}

@@ -18,7 +18,7 @@ Draw = tuple[int, int, int, int]  # the three sizes of a case, and the seed
 
 def stores_halves(name: str) -> bool:
     """Return whether a kernel supports 16-bit arrays."""
-    return name not in PACKED and KERNELS[name].family not in ("optim", "conv2d", "int8")
+    return name not in PACKED and KERNELS[name].family not in ("optim", "conv2d", "int8", "bursts")
 
 
 def on_device(ops: Any, name: str, args: Args, dtype: Any) -> Args:

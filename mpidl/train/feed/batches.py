@@ -63,7 +63,7 @@ class Feed:
                 self.loader.frames = self.inputs.task.choose_frames()
 
     @property
-    def staged(self) -> list[Indices]:
+    def staged(self) -> list[Any]:
         """The dataset indices of each of this rank's micro-batches in the current step."""
         if self._staged is None:
             return []

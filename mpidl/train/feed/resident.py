@@ -7,6 +7,7 @@ because `Inputs` converts each sample independently of the others.
 from __future__ import annotations
 
 import math
+from typing import Any, cast
 
 import numpy as np
 
@@ -98,7 +99,7 @@ class ResidentSamples:
         buffers = self.get_buffers(f"of {len(rows)}", len(rows))
         if self._ops.xp is np:
             for array, buffer in zip(self.arrays, buffers, strict=True):
-                array.take(rows, 0, buffer, "clip")  # the default mode copies twice
+                cast(Any, array).take(rows, 0, buffer, "clip")  # the default mode copies twice
         elif len(rows):
             indices = self._ops.stage(rows, "rows")
             for array, buffer in zip(self.arrays, buffers, strict=True):

@@ -72,6 +72,7 @@ class DensePasses:
             path = None, None, offsets
 
         hits = weights = None
+        compared: tuple[Array | None, ...]
         elements = parts = 1
         if loss.targets == "classes":
             check_labels(targets, outputs)

@@ -26,7 +26,7 @@ from mpidl.sync.asynchronous.rounds import StepRound
 from mpidl.train.assemble import Parts
 from mpidl.train.feed.batches import Feed
 from mpidl.train.observers.events import Observer
-from mpidl.train.step.bursts import BurstReport, FinishedStep, allows_bursts, overrides
+from mpidl.train.step.bursts import BurstReport, FinishedStep, allows_bursts, handles_event
 from mpidl.train.step.components import enter_read
 from mpidl.train.step.engine import passes_of
 from mpidl.train.step.optimizer_step import OptimizerStep
@@ -87,7 +87,7 @@ class HogwildBursts:
         self._round = current
         self._strategy = step.strategy
         self._passes = BurstPasses(layer, step.loss)
-        self._stoppers = [each for each in observers if overrides(each, "stop_requested")]
+        self._stoppers = [each for each in observers if handles_event(each, "stop_requested")]
         self._update = OptimizerStep(
             step.strategy, step.optimizer, optim.clip_norm, dynamic=step.dynamic
         )

@@ -149,25 +149,25 @@ def parse() -> argparse.Namespace:
 def list_stages(args: argparse.Namespace, gpus: int) -> list[dict[str, list[str]]]:
     """Return the command of each part, by stage. The most common job comes first."""
 
-    def command(module: str, *arguments: str) -> list[str]:
+    def command(file: str, *arguments: str) -> list[str]:
         small = ["--small"] * args.emulated
-        return [sys.executable, "-m", f"scripts.bench.gpu.{module}", *arguments, *small]
+        return [sys.executable, "-m", f"scripts.bench.gpu.{Path(file).stem}", *arguments, *small]
 
     options = ["--kernels"] * args.kernels + [f"--set={setting}" for setting in args.settings]
     dense = [name for name in args.names if name in WORKLOADS and WORKLOADS[name].is_dense]
-    small = {name: command("train", name, *options) for name in dense}
-    for package in ("torch", "jax") if dense and not args.no_peers else ():
-        if find_spec(package):
-            small[package] = command(f"{package}_peer", *dense)
+    small = {name: command("train.py", name, *options) for name in dense}
+    for package, file in {"torch": "torch_peer.py", "jax": "jax_peer.py"}.items():
+        if dense and find_spec(package) and not args.no_peers:
+            small[package] = command(file, *dense)
     if "readme" in args.names:
-        small["readme"] = command("readme_loop")
+        small["readme"] = command("readme_loop.py")
     if "all-reduce" in args.names:
-        small["all-reduce"] = ["mpirun", "-n", str(max(gpus, 2)), *command("all_reduce")]
+        small["all-reduce"] = ["mpirun", "-n", str(max(gpus, 2)), *command("all_reduce.py")]
     large = {}
     for name in (name for name in args.names if name in WORKLOADS and name not in dense):
-        large[name] = command("train", name, *options)
+        large[name] = command("train.py", name, *options)
         if find_spec("torch") and not args.no_peers:
-            large[f"torch-{name}"] = command("torch_peer", name)
+            large[f"torch-{name}"] = command("torch_peer.py", name)
     return [small, large]
 
 
