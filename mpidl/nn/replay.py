@@ -88,15 +88,15 @@ class RecordedPass:
 def replay_forward(model: Model, activations: Activations, x: Array) -> RecordedPass | None:
     """Run a training pass by replaying or recording it. Return None if it must run as usual."""
     recorded = activations.recorded
-    if recorded is not None and recorded.repeat(model, x):
+    if isinstance(recorded, RecordedPass) and recorded.repeat(model, x):
         activations.unrecorded_shape = None
         return recorded
     previous, activations.unrecorded_shape = activations.unrecorded_shape, x.shape
     if previous != x.shape or not _is_small_and_plain(model, x):
         return None
-    activations.recorded = RecordedPass(model, x)
+    activations.recorded = recorded = RecordedPass(model, x)
     activations.unrecorded_shape = None
-    return activations.recorded
+    return recorded
 
 
 def _is_small_and_plain(model: Model, x: Array) -> bool:

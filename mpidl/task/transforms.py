@@ -84,7 +84,7 @@ class TableEncoding(msgspec.Struct, frozen=True, dict=True):
         center, scale, flagged = self.column_arrays
         if self._can_use_kernel(rows, is_missing, np.dtype(dtype)):
             encoded = np.empty((len(rows), self.width), dtype)
-            values = np.require(rows, np.float64, "CA")
+            values = np.require(rows, np.float64, ["C", "A"])
             gaps = np.ascontiguousarray(is_missing, bool) if is_missing.any() else None
             limits = SMOOTH_LIMIT if self.is_limited else 0, RAMP_HEIGHT / 2
             _encode_rows(values, gaps, encoded, self.column_arrays, self.ramp_arrays, *limits)

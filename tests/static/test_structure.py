@@ -35,6 +35,7 @@ BACK_REFERENCES = [
     ("cli.key_actions", "cli.keys"),  # the types of the actions' arguments
     ("nn.copying", "nn.model"),  # the type of the model that calls it
     ("nn.ranks", "nn.model"),  # the type of the model that calls it
+    ("nn.replay", "nn.model"),  # the type of the model that calls it
     ("nn.runtime", "nn.model"),  # the type of the model that owns it
     ("serving.access.rules", "serving.access.secured"),  # an implementation that needs cryptography
     ("train.callbacks.runner", "train.trainer"),  # callbacks see the whole run
