@@ -96,6 +96,9 @@ class Notes:
     def check(self, name: str, args: tuple[Any, ...]) -> None:
         """Accept any arguments."""
 
+    def require(self, families: Any, dtype: Any) -> None:
+        """Test no kernels."""
+
     def __call__(self, name: str, *args: Any) -> None:
         from mpidl.backend.cuda.launch import cover
 

@@ -42,12 +42,12 @@ def test_one_line_without_a_gpu(module):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(900)
 @pytest.mark.needs("torch")
-def test_all_jobs_pass_on_the_emulators(tmp_path):
-    done = run("tests.gpu.real", "--emulated", "--minutes=55", "--logs", tmp_path)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.endswith(f"\n{sum(job.runs_emulated for job in JOBS.values())} ok\n")
+@pytest.mark.parametrize("name", [name for name, job in JOBS.items() if job.runs_emulated])
+def test_a_job_passes_on_the_emulators(tmp_path, name):
+    done = run("tests.gpu.real", "--emulated", "--minutes=14", "--logs", tmp_path, name)
+    assert done.returncode == 0 and done.stdout.endswith("\n1 ok\n"), done.stdout + done.stderr
 
 
 @pytest.mark.slow

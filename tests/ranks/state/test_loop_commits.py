@@ -83,7 +83,7 @@ def test_copy_that_does_not_fit_on_one_rank_is_not_made(shared_folder, before_wr
     threads = set()
     before_write(lambda: threads.add(threading.current_thread()))
     if hvd.rank():
-        monkeypatch.setattr(writer, "read_memory_limit", lambda: 1)
+        monkeypatch.setattr("mpidl.data.loading.training.read_memory_limit", lambda: 1)
     list(hvd.State(shared_folder, values=large(), ignore=["threads"]).loop(range(3), every_steps=2))
     assert threads == {threading.main_thread()}
 

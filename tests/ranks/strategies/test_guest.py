@@ -1,6 +1,7 @@
 """mpidl returns what it takes from an mpi4py program, and respects the program's choices."""
 
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -91,8 +92,8 @@ def test_a_backend_takes_the_gpu_and_the_threads_of_its_rank(context, monkeypatc
         assert mpidl.create_ops("cupy", 0).device == 0
     assert this_process.threads == context.threads
     monkeypatch.setattr(this_process, "threads", 5)
-    monkeypatch.setattr("mpidl.backend.numpy_ops.NumpyOps", lambda threads: threads)
-    assert (mpidl.create_ops("numpy"), mpidl.create_ops("numpy", threads=2)) == (5, 2)
+    monkeypatch.setattr("mpidl.backend.numpy_ops.NumpyOps", lambda n: SimpleNamespace(threads=n))
+    assert [mpidl.create_ops("numpy", threads=n).threads for n in (None, 2)] == [5, 2]
 
 
 def test_groups_get_different_gpus(context):

@@ -63,7 +63,7 @@ def test_only_rank_0_notes_an_option_without_effect(monkeypatch, capfd):
 
 def test_tf32_is_used_or_suggested(monkeypatch):
     suggested = []
-    monkeypatch.setattr(ranks, "create_ops_together", lambda name, context, tf32: (name, tf32))
+    monkeypatch.setattr(ranks, "create_ops_together", lambda name, _, tf32, **__: (name, tf32))
     monkeypatch.setattr(ranks, "suggest_tf32", suggested.append)
     assert fleet.create_ops("cupy", tf32=True) == ("cupy", True)
     assert [fleet.create_ops("cupy")] == suggested == [("cupy", False)]

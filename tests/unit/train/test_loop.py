@@ -228,6 +228,7 @@ def test_ranks_wait_for_each_other_only_at_reads(strategy, is_custom, expected, 
     monkeypatch.setattr("mpidl.train.feed.guarded.STAGE_SAMPLES", 1)  # for the job's first window
     monkeypatch.setattr("mpidl.train.feed.guarded.MAX_FILE_SAMPLES", 22)
     monkeypatch.setattr(GuardedBatches, "read", lambda _, step: reads.append(step))
+    monkeypatch.setattr("mpidl.train.feed.batches.Feed.make_resident", lambda *_: None)
     kind = property(lambda _: is_custom, lambda *_: None)
     monkeypatch.setattr(GuardedBatches, "is_custom", kind, raising=False)
     train(f"sync.strategy={strategy} train.max_steps=5", overwrite=True)

@@ -269,7 +269,7 @@ def test_a_changed_file_is_an_error_unless_it_is_cached(window, reader, capfd):
     assert not [each for each in set(threading.enumerate()) - threads if "prefetch" in each.name]
 
 
-@pytest.mark.parametrize("step", ["loader.check_values", "drawing.Drawing.window"])
+@pytest.mark.parametrize("step", ["loader.check_values", "sampler.EpochWindow"])
 @pytest.mark.parametrize("stage", [3, 256])
 def test_an_error_of_a_prefetch_thread_is_raised_and_not_cached(step, stage, reader, monkeypatch):
     monkeypatch.setattr("mpidl.data.loading.loader.STAGE_SAMPLES", stage)
