@@ -62,6 +62,7 @@ class ResidentSamples:
         self._loader = loader
         self._ops = ops = inputs.ops
         self._space = ops.workspace()
+        self._batches: dict[int, MicroBatch] = {}
         self._epoch = -1
         self._window: EpochWindow | None = None
         count = loader._cached_samples
@@ -96,11 +97,15 @@ class ResidentSamples:
 
     def gather(self, rows: Indices) -> MicroBatch:
         """Return the given rows, in buffers that are reused for the same number of rows."""
-        buffers = self.get_buffers(f"of {len(rows)}", len(rows))
+        count = len(rows)
+        if count not in self._batches:
+            self._batches[count] = self.get_buffers(f"of {count}", count)
+        buffers = self._batches[count]
         if self._ops.xp is np:
-            for array, buffer in zip(self.arrays, buffers, strict=True):
-                cast(Any, array).take(rows, 0, buffer, "clip")  # the default mode copies twice
-        elif len(rows):
+            inputs, targets = cast(Any, self.arrays)
+            inputs.take(rows, 0, buffers[0], "clip")  # the default mode copies twice
+            targets.take(rows, 0, buffers[1], "clip")
+        elif count:
             indices = self._ops.stage(rows, "rows")
             for array, buffer in zip(self.arrays, buffers, strict=True):
                 buffer[...] = array[indices]

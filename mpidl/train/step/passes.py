@@ -61,6 +61,7 @@ class MicroBatchRunner:
 
     Attributes:
         obstacle: Why a CUDA graph cannot capture the passes, or "".
+        dense: The passes of a narrow dense network on a CPU, from the end of the first pass on.
     """
 
     def __init__(
@@ -89,8 +90,8 @@ class MicroBatchRunner:
         self._may_be_lean = is_plain and any(layer.kind == "torch" for layer in model.layers)
         self._lean: LeanPasses | None = None
         self._may_be_dense = graphs and whole and model.ops.records
-        self._dense: DensePasses | None = None
-        self._dense_form: tuple[object, ...] = ()  # of the samples that `_dense` takes
+        self.dense: DensePasses | None = None
+        self._dense_form: tuple[object, ...] = ()  # of the samples that `dense` takes
 
     def run(self, x: Array, targets: Array, count: int, ready: GradientsReady | None) -> LossResult:
         """Compute the gradients of one micro-batch, divided by `count`.
@@ -105,9 +106,9 @@ class MicroBatchRunner:
         Returns:
             The loss result, valid until the next call.
         """
-        if self._dense is not None and len(x) >= self._dense.min_rows and self._fits(x, targets):
+        if self.dense is not None and len(x) >= self.dense.min_rows and self._fits(x, targets):
             phases.enter("forward")
-            result = self._dense.run(x, targets, count)
+            result = self.dense.run(x, targets, count)
             phases.enter("backward")
         elif self.records:
             result = self._repeat(x, targets, count)
@@ -137,7 +138,7 @@ class MicroBatchRunner:
         if self._may_be_dense and self._reads(x, targets):
             # This pass has checked the shapes. Both ways give the same bits.
             self._may_be_dense = False
-            self._dense = find_dense_passes(model, self.loss, self.through)
+            self.dense = find_dense_passes(model, self.loss, self.through)
             self._dense_form = x.shape[1:], x.dtype, targets.shape[1:], targets.dtype
         if self._may_be_lean:
             self._may_be_lean = False

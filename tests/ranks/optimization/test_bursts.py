@@ -14,6 +14,7 @@ from mpidl.train.feed import resident
 from mpidl.train.observers.events import Observer
 from mpidl.train.observers.metrics import MetricsObserver
 from mpidl.train.step import bursts
+from mpidl.train.step.lone_steps import find_lone_steps
 from mpidl.train.trainer import Trainer
 from tests.gpu.mock_cupy.counters import counted, is_in_mpidl
 from tests.ranks.gpus import fresh_gpus
@@ -120,6 +121,8 @@ def test_bursts_equal_single_steps(context, folder, backend, variant):
     assert streamed.trainer.parts.feed.resident is None and single.trainer.parts.feed.resident
     assert not streamed.bursts and not single.bursts
     assert fast.crosses_epochs
+    if (variant, backend, context.size) == ("plain", "numpy", 1):
+        assert find_lone_steps(fast.trainer.parts) is not None
     for run in (single, fast):
         np.testing.assert_equal(run.state, streamed.state)
         if backend == "gpu":  # single steps read the counter one step late
@@ -146,7 +149,8 @@ class Stopper(Observer):
 @pytest.mark.ranks(1, 2)
 def test_a_run_that_one_rank_stops_resumes_with_equal_bits(context, folder, backend):
     whole = Run(context, folder, backend, "streamed")
-    stoppers = [Stopper(4 if backend == "gpu" else 13)] * (context.rank == context.size - 1)
+    asks_per_burst = backend == "gpu" or context.size == 1
+    stoppers = [Stopper(4 if asks_per_burst else 13)] * (context.rank == context.size - 1)
     stopped = Run(context, folder, backend, "bursts", observers=stoppers)
     assert stopped.result.stopped and 3 < stopped.result.steps < 42 and stopped.bursts
     assert len(set(context.allgather_object(stopped.result.steps, int))) == 1

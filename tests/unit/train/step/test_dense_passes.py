@@ -188,11 +188,11 @@ OTHERS = {
 
 @pytest.mark.parametrize("name", OTHERS)
 def test_other_models_keep_their_layers(name):
-    assert OTHERS[name]()._dense is None
+    assert OTHERS[name]().dense is None
 
 
 def test_threads_need_enough_rows_for_a_wider_network():
-    assert start([nn.Dense(160), nn.Dense(160)], threads=3)._dense.min_rows == 384
+    assert start([nn.Dense(160), nn.Dense(160)], threads=3).dense.min_rows == 384
 
 
 def test_other_batches_go_through_the_layers(rng):
@@ -202,7 +202,7 @@ def test_other_batches_go_through_the_layers(rng):
     for batch in (np.asfortranarray(x), labels), (x.astype("f8"), labels), (x, labels.astype("i4")):
         np.testing.assert_equal(run(runner, *batch), expected)
     total, *_, gradients = run(runner, x[:0], labels[:0])
-    assert runner._dense and total == 0 and not gradients.any()
+    assert runner.dense and total == 0 and not gradients.any()
     with raises(ShapeError):
         runner.run(x, labels[1:], 5, None)
     with raises(ShapeError):
@@ -216,7 +216,7 @@ def test_an_input_that_is_not_finite_reaches_the_loss(rng, activation):
     runner = start([nn.Dense(4, activation=activation), nn.Dense(3)])
     x, targets = draw_batch(rng, runner.model, runner.loss, 300)
     x[299, 0] = np.nan
-    assert runner._dense and np.isnan(runner.run(x, targets, 300, None).total)
+    assert runner.dense and np.isnan(runner.run(x, targets, 300, None).total)
 
 
 def test_a_batch_of_fields_goes_through_the_layers(ops):
