@@ -81,10 +81,10 @@ def test_the_benchmark_fills_its_table(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_part_that_fails_loses_no_other(tmp_path):
-    arguments = "--emulated", "--no-peers", "--set=model.hidden=[8]", "fno", "dense-64-256"
+    arguments = "--emulated", "--no-peers", "--set=model.groups=3", "unet", "fno"  # of 8 channels
     done = run("scripts.bench.gpu.run", *arguments, "--out", tmp_path)
     table = (tmp_path / "table.md").read_text()
-    assert done.returncode == 1 and "| dense-64-256 |" in table and "FAILED fno" in table
+    assert done.returncode == 1 and "| fno |" in table and "FAILED unet" in table
 
 
 def test_wheels_that_a_machine_has_are_spare(tmp_path):
