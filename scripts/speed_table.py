@@ -63,6 +63,7 @@ def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
     sparse += select(tables["sparse"], "speedup (range)", only="hogwild")
     built_in = select(tables["train-step"], "speedup")
     small = select(tables["surrogates"], "speedup over PyTorch", only="step.*float32")
+    table = select(tables["table-steps"], "speedup (range)", only="mpidl train")
     loop = select(tables["plain-loop"], "speedup (range)")
     exported = select(tables["solver-calls"], "speedup", only="-O2")
     return [
@@ -70,6 +71,7 @@ def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
         Claim("a built-in model", "built-in-models", "DDP", built_in),
         Claim("the program above", "the-readmes-loop", "NumPy and mpi4py", loop),
         Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse),
+        Claim("a table with `mpidl init`", "a-table-with-mpidl-inits-settings", "PyTorch", table),
         Claim("small float32 surrogates", "scientists-models", "PyTorch", small),
         Claim("calling an exported MLP", "calls-from-a-solver", "ONNX Runtime", exported),
     ]

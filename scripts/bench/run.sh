@@ -52,6 +52,7 @@ bench train-step 3600 bash -c 'steps mlp cnn resnet18 gpt'
 bench kernels-train 3600 python scripts/bench/kernels/architectures.py train
 bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench surrogates 1800 python scripts/bench/kernels/surrogates.py
+bench table-steps 900 python scripts/bench/step/table.py
 bench solver-calls 900 bash -c 'scripts/setup.sh compilers >&2 &&
     scripts/setup.sh onnxruntime >&2 && python scripts/bench/solver/calls.py'
 bench solver-graphs 900 bash -c 'scripts/setup.sh compilers >&2 &&
