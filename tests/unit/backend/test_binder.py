@@ -67,13 +67,16 @@ def test_every_argument_of_every_kernel_is_checked(ops: Any, name: str) -> None:
 @pytest.mark.parametrize("name", sorted(KERNELS))
 def test_every_array_has_a_size_or_a_reason(name: str) -> None:
     """Sizes that no product of arguments tells: tables, slots and views, which their callers check,
-    and vectors that the callers of batch and group norm make themselves.
+    and vectors that the callers of batch and group norm make themselves. `DeviceBursts` limits a
+    burst to the size of the arrays that its kernels index by a counter on the device.
     """
     unchecked = {
         a.name
         for a in KERNELS[name].arguments
         if a.is_array and a.kind != "view" and a.factors is None
     }
+    if name in ("gather_step", "record_step"):
+        unchecked -= {"order", "all_x", "all_y", "outcomes"}
     made = name.startswith("group_norm_") or (name == "batch_norm_scale" and unchecked == {"sums"})
     assert unchecked <= {"table", "dtable"} or name.startswith("slot_") or made, unchecked
 
