@@ -239,6 +239,11 @@ ACCEPT_RESTART = Variable(
     "0",
     "1: a PyTorch script trains on although its restart has not restored all of its state",
 )
+RESUME = Variable(
+    "MPIDL_RESUME",
+    "0",
+    "1: a script continues the checkpoints of a command with other arguments, as with --resume",
+)
 ACCEPT_FILES = Variable(
     "MPIDL_ACCEPT_FILES",
     "0",

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl.base.environment import job_id, restart_count
+from mpidl.base.environment import ACCEPT_RESTART, RESUME, job_id, restart_count
 from mpidl.base.files import write_atomically
 from mpidl.base.files.decoding import decode_json
 from mpidl.base.files.masking import hide_secrets
@@ -36,6 +36,7 @@ SEVERAL = ".d"  # replaces the suffix, for a folder with the records of several 
 KEPT = 100  # entries of the checkpoint history
 Sources = dict[str, bytes]  # the content of source files, by path
 _BACKDATED = 2  # seconds, for file systems with coarse times
+_RESUME_OPTION = "give mpidl --resume"
 _command: RunCommand | None = None  # of this process
 _launch: ScriptLaunch | None = None  # if `mpidl launch` has started this process
 _recorded: set[str] = set()  # the folders to which this process has saved
@@ -255,18 +256,19 @@ def report_changes(before: RunCommand, now: RunCommand) -> None:
 
 
 def require_same_experiment(
-    before: RunCommand, now: RunCommand, place: Path, start_over: str
+    before: RunCommand, now: RunCommand, place: Path, start_over: str, resume: str = _RESUME_OPTION
 ) -> None:
     """Raise ConfigError if other arguments or code would continue a run, except in a restart.
 
     Args:
         start_over: The remedy for a new experiment.
+        resume: The remedy for a longer run.
     """
     if (changes := list_changes(before, now)) and not is_restart(before, now):
         raise ConfigError(
             f"may belong to another experiment: {'; '.join(changes)}",
             file=place,
-            remedy=f"give mpidl --resume to continue that run. To start over, {start_over}",
+            remedy=f"{resume} to continue that run. To start over, {start_over}",
         )
 
 
@@ -306,14 +308,17 @@ def check_identity(folder: Path, *, will_train: bool) -> None:
 
     Raises:
         ConfigError: The process will train, and the folder belongs to another task of a job array,
-            or under `mpidl launch` to a command with other arguments.
+            or to a command with other arguments.
     """
     before = read_run_record(folder / NAME).command
     now = _current_command()
     if will_train:
         require_same_task(before, now, folder)
-        if _launch is not None and not (_launch.resume or is_same_command(before, now)):
-            require_same_experiment(before, now, folder, "delete this folder or choose another")
+        is_accepted = "1" in (RESUME.value, ACCEPT_RESTART.value) or (_launch and _launch.resume)
+        if not (is_accepted or is_same_command(before, now)):
+            resume = f"set {RESUME.name}=1" if _launch is None else _RESUME_OPTION
+            start_over = "delete this folder or choose another"
+            require_same_experiment(before, now, folder, start_over, resume)
         JobNotes.of_this_job().write("resumes", str(folder.absolute()))
     report_changes(before, now)
 

@@ -71,7 +71,7 @@ FORMATS = {
     "tuning table": Format("`tune.json` of `mpidl tune`", {1: "0.1.0"}),
     "loop state": Format(
         "the index within a checkpoint of `State`",
-        {1: "0.3.0", 2: "0.4.0", 3: "0.5.0", 4: "0.6.0", 5: "0.15.0"},
+        {1: "0.3.0", 2: "0.4.0", 3: "0.5.0", 4: "0.6.0", 5: "0.15.0", 6: "0.16.0"},
     ),
     "rank state": Format(
         "`mpidl-rank-*.bin` of the callbacks for Trainers", {1: "0.5.0", 2: "0.6.0"}

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
+from operator import length_hint
 from pathlib import Path
 from types import FrameType
 from typing import Any, TypeVar
@@ -43,9 +45,15 @@ from mpidl.torch.resume import exchanges, files, frames, script, sources
 from mpidl.torch.resume.contents import LoopContents, explain_unsavable
 from mpidl.torch.resume.edits import OptimizerEdits
 from mpidl.torch.resume.group import gloo_context, is_first_rank, loop_context
-from mpidl.torch.resume.loaders import LoaderStates, reject_persistent_workers
+from mpidl.torch.resume.loaders import LoaderStates, reject_random_workers
 from mpidl.torch.resume.loop import LoopAction, ResumableLoop
-from mpidl.torch.resume.position import EpochPosition, Epochs, LoopIterator, SizedIterator
+from mpidl.torch.resume.position import (
+    EpochIteration,
+    EpochPosition,
+    Epochs,
+    LoopIterator,
+    SizedIterator,
+)
 from mpidl.torch.resume.variables import LoopVariables
 from mpidl.torch.resume.verification import LoopVerification, NanWatch, saving_with_fingerprint
 from mpidl.torch.resume.writer import CommitWriter, fits_safely, join_commits
@@ -133,6 +141,12 @@ class State:
     def __init__(
         self, folder: str | Path, *, keep: int = 3, ignore: Collection[str] = (), **parts: Any
     ) -> None:
+        for name in parts.keys() & {"variables", "every_minutes", "every_steps", "after"}:
+            raise ConfigError(
+                f"{name} is an argument of state.loop, and State would save it as a value",
+                where="mpidl.torch.State",
+                remedy=f"write state.loop(..., {name}=...), or give the value another name",
+            )
         self._folder, self._keep = Path(folder), keep
         self._writer = CommitWriter()
         declare_job(self._writer, lambda: stops.requested)
@@ -140,11 +154,11 @@ class State:
         self._ignored = frozenset([ignore] if isinstance(ignore, str) else ignore)
         self._contents = LoopContents(parts, self._warn, self._ignored)
         self._contents.require_savable()
-        reject_persistent_workers(self._contents.loaders, self._ignored)
-        self._script = script.ScriptState(self._ignored, self._warn)
+        reject_random_workers(self._contents.loaders, self._ignored)
+        self._script = script.ScriptState(self._contents, self._ignored, self._warn)
         self._generator_states: Callable[[dict[str, Any]], dict[str, Any]] = dict  # for this rank
         self._saved_generators: dict[str, Any] = {}
-        self._checked: set[bool] = set()  # whether the loop was within an item at each check
+        self._pauses = Counter[bool]()  # the chances to commit, by whether they were within an item
         self._needs_start = True  # whether the next item may commit between its batches
         self._lacks_progress = False  # the checkpoint has trained, but not in `loop`
         self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()
@@ -224,14 +238,17 @@ class State:
         loop = ResumableLoop(
             self._variables(variables), every_minutes, every_steps, has_optimizer=has_optimizer
         )
-        loops.check_folder_identity(self._folder, self._context, will_train=True)
+        has_items = length_hint(items, 1) > 0
+        loops.check_folder_identity(self._folder, self._context, will_train=has_items)
         if self._has_checkpoint is None:
             self.restore()
         if self._saved_loop is not None:
             loop.restore(self._saved_loop)
             note_resume(loop.steps)
             if self._context.is_root:
-                logger.notice(f"resuming from {self._folder} after step {loop.steps}")
+                omitted = ", ".join(self._script.omitted)
+                remark = f"; not restored: {omitted}" if omitted else ""
+                logger.notice(f"resuming from {self._folder} after step {loop.steps}{remark}")
             if self._saved_loop.get("is_left"):  # such a record lacks "left_extent"
                 self._warn(
                     "an earlier job has left state.loop with break, but its checkpoint does not "
@@ -261,7 +278,7 @@ class State:
     def _run(self, loop: ResumableLoop, items: Iterable[T], source: object) -> Iterator[T]:
         try:
             with self._context.fail_together("restoring the variables of the loop"):
-                self._open_loop(frames.script_frame(), loop, source)
+                self._open_loop(loop, source)
             try:
                 yield from loop.run(items, self._before_item, self._after_item)
             except GeneratorExit:
@@ -271,10 +288,11 @@ class State:
             self._script.close_loop()
             self._writer.join()
 
-    def _open_loop(self, frame: FrameType, loop: ResumableLoop, source: object) -> None:
-        saved = self._values() | self._find_generators(frame)
-        start = self._script.open_loop(frame, self._contents, saved, source, loop.variables.names)
-        reject_persistent_workers(self._script.loaders(), self._ignored)
+    def _open_loop(self, loop: ResumableLoop, source: object) -> None:
+        callers = frames.script_frames()
+        saved = self._values() | self._find_generators(callers[-1])
+        start = self._script.open_loop(callers, saved, source, loop.variables.names)
+        reject_random_workers(self._script.loaders(), self._ignored)
         if start:
             sources.load(self._generators(), self._generator_states(start))
 
@@ -304,13 +322,13 @@ class State:
     def _before_item(self) -> None:
         if self._needs_start:
             with self._context.fail_together("saving the state of the loop"):
-                self._script.begin_item(self._generators(), self._contents.sharded_tensors())
+                self._script.begin_item(self._generators())
 
     def _after_item(self, is_last: bool) -> None:
         assert self._loop is not None
         self._epochs.restored = None
         self._script.end_item()
-        self._needs_start = True in self._checked or self._loop.iterations > 0
+        self._needs_start = self._pauses[True] > 0 or self._loop.iterations > 0
         if is_last:
             self._loop.leave(self._context)
             self.commit()
@@ -320,13 +338,15 @@ class State:
     def _commit_if_due(self) -> None:
         if self._loop is None or (self._loop.is_in_item and self._loop.iterations != 1):
             return
-        # A commit begins by raising the error of the previous one.
-        has_error = self._writer.error is not None or self._verification.has_failed
-        action = self._loop.agree(self._context, is_due=has_error)
-        if action == LoopAction.CONTINUE and self._loop.is_in_item not in self._checked:
-            self._checked.add(self._loop.is_in_item)
+        # Look for what cannot be saved after 1, 2, 4, ... batches, and after so many items.
+        is_in_item = self._loop.is_in_item
+        self._pauses[is_in_item] += 1
+        if self._pauses[is_in_item].bit_count() == 1:
             with self._context.fail_together("saving the state of the loop"):
-                self._script.check(self._contents)
+                self._script.compare(is_quick=is_in_item or self._pauses[False] > 1)
+        # A commit raises these errors on all ranks.
+        has_error = self._writer.error is not None or self._verification.has_failed
+        action = self._loop.agree(self._context, is_due=has_error or bool(self._script.lost))
         if action == LoopAction.COMMIT:
             # A subclass that extends `commit` may use the file at once.
             self._is_periodic = type(self).commit is State.commit
@@ -369,13 +389,14 @@ class State:
 
     def _enumerate(self, loader: Iterable[T], variables: LoopVariables) -> Iterator[tuple[int, T]]:
         loop = self._loop if self._loop is not None and self._loop.is_in_item else None
+        is_resumed = False
         if loop is not None:
             loop.iterations += 1
             if self._epochs.restored is not None and self._saved_loop is not None:
                 # The start of the epoch has run twice, and may have stepped a scheduler.
                 self._load_newest()
                 loop.restore(self._saved_loop)
-                self._script.resume_item()
+                is_resumed = True
         between = self._commit_if_due if loop is not None else lambda: None
         iterate = partial(self._epochs.iterate, loader, self._generators, variables, between)
         is_first = self._epochs.current is None if loop is None else loop.iterations == 1
@@ -383,13 +404,21 @@ class State:
             yield from iterate()
             return
         if loop is None:
-            reject_persistent_workers({"loader": loader}, self._ignored)
+            reject_random_workers({"loader": loader}, self._ignored)
         saved = self._values() | self._generators()
-        scope = self._script.open_epoch(
-            frames.script_frame(), self._contents, saved, loader, variables.names
-        )
+        scope = self._script.open_epoch(frames.script_frame(), saved, loader, variables.names)
+        # A replay must find the variables of the epoch's start, and may change them on its way.
+        is_replayed = is_resumed and not EpochIteration(loader, variables).has_position
+
+        def resume() -> None:
+            if is_replayed:
+                self._script.resume_item()
+            self._script.resume_epoch()
+
         try:
-            yield from iterate(self._script.resume_epoch)
+            if is_resumed and not is_replayed:
+                self._script.resume_item()
+            yield from iterate(resume)
         finally:
             self._script.close_epoch(scope)
 
@@ -412,15 +441,24 @@ class State:
             return self._stop_path  # in a `finally` block, the position is no longer known
         self._require_position()
         self._writer.wait()
-        self._script.watch_attributes(self, frames.script_frame(), self._contents, is_late=True)
+        self._script.watch_attributes(self, is_late=True)
         number = self._commits + 1 if step is None else step
         self._lock.before_save(self._folder, number, context)
         with saving_with_fingerprint():
             snapshot = self._capture(number)
         path, keep = self._choose_file(number)
+        if is_incomplete := objects.largest(context.comm, bool(self._script.lost)):
+            keep = 0  # the earlier files are complete
+            if not objects.largest(context.comm, loop is not None and loop.steps > 1):
+                with context.fail_together("saving the state of the loop"):
+                    self._script.require_saved()
         self._commits = number
         finish = partial(_conclude_commit, path.absolute(), number, keep, observed_step())
         self._writer.write(path.absolute(), snapshot, context, finish, background=self._is_periodic)
+        if is_incomplete:
+            self._writer.wait()
+            with context.fail_together("saving the state of the loop"):
+                self._script.require_saved(path)
         if loop is not None:
             loop.note_commit()
         return path
@@ -450,7 +488,7 @@ class State:
         with context.fail_together("saving the state of the loop"):
             self._verification.require_restored()
             shards = self._contents.sharded_tensors()
-            entries = self._contents.capture(vars(self), shards)
+            entries = self._contents.capture(vars(self), shards, is_walked=self._script.is_watching)
             position = None if loop and loop.is_left else self._epochs.capture()
             entries |= self._script.capture(shards, is_in_epoch=position is not None)
             has_optimizer = bool(self._contents.optimizers) or self._script.has_optimizer
@@ -511,9 +549,8 @@ class State:
         self._lock.before_restore(folder, context, will_save=True)
         exists = context.on_root(partial(loops.can_restore, folder), f"looking into {folder}", bool)
         if self._has_checkpoint is None:
-            frame = frames.script_frame()
-            self._find_generators(frame)
-            self._script.watch_attributes(self, frame, self._contents)
+            self._find_generators(frames.script_frame())
+            self._script.watch_attributes(self)
         if exists:
             self._load_newest()
         self._unsaved.advanced(self._generators())

@@ -33,7 +33,7 @@ from mpidl.base.usercode.inspection import (
 
 Place = tuple[str, Any]  # the dotted name of an object or container, and a key in it
 BUFFERS = f".{private.BUFFERS_KEY}"
-_WRAPPERS = ("mpidl.", "torch.nn.parallel.", COMPILER_PACKAGE, "torch.jit.")
+WRAPPERS = ("mpidl.", "torch.nn.parallel.", COMPILER_PACKAGE, "torch.jit.")
 _SAVED_ELSEWHERE = (torch.utils.data.Dataset, torch.utils.data.DataLoader, torch.optim.Optimizer)
 _SETTINGS = (int, float, str, bytes, type(None), PurePath, torch.device, torch.dtype)
 
@@ -92,7 +92,7 @@ class _Scan(Walk):
 
     def visit_module(self, module: Any, path: Path, depth: int) -> None:
         """List the attributes of a module that is no wrapper. `state_dict` has its extra state."""
-        if not type(module).__module__.startswith(_WRAPPERS):
+        if not type(module).__module__.startswith(WRAPPERS):
             prefixes = "_mpidl", private.COMPOSABLE_PREFIX
             internal = {key for key in self.holders[path] if str(key).startswith(prefixes)}
             self._visit_all(self.holders[path], path, depth, self._ignored | internal)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -72,6 +72,19 @@ class OptimizerExtras:
             },
         }
 
+    def restore_gradients(self, extras: dict[str, Any]) -> None:
+        """Restore the gradients in the result of `capture`."""
+        tensors = list(optimized_tensors(self._optimizer))
+        for index, gradient in extras["gradients"].items():
+            tensors[index].grad = gradient.to(tensors[index].device, tensors[index].dtype)
+
+    def move_state(self) -> None:
+        """Move the optimizer's state to the devices of its parameters, except for step counts."""
+        for parameter, state in self._optimizer.state.items():
+            for key, item in state.items() if is_a(parameter, torch.Tensor) else ():
+                if is_a(item, torch.Tensor) and key != "step":
+                    state[key] = item.to(parameter.device)
+
     def restore(self, state_dict: Any, extras: dict[str, Any], named: dict[str, Any]) -> None:
         """Load a `state_dict` together with the result of `capture`.
 
@@ -84,8 +97,7 @@ class OptimizerExtras:
                 optimizer.add_param_group({"params": [named[name] for name in names]})
         optimizer.load_state_dict(state_dict)
         tensors = list(optimized_tensors(optimizer))
-        for index, gradient in extras["gradients"].items():
-            tensors[index].grad = gradient.to(tensors[index].device, tensors[index].dtype)
+        self.restore_gradients(extras)
         if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:
             for index, tensor in enumerate(tensors):
                 if tensor.dtype == extras["dtypes"][index] and tensor in optimizer.state:
@@ -182,21 +194,12 @@ class LoopContents:
             if name not in self._custom_generators and not codec.can_encode(tree, with_code=True):
                 codec.encode_parts(tree, name, self._known)  # its error locates the object
 
-    def require_attributes(self) -> None:
-        """Raise CheckpointError if training has changed an attribute that cannot be saved."""
-        for hidden in self._hidden.values():
-            require_saved(hidden.capture()[1], self._ignored)
-
     def _part_states(self) -> dict[str, Any]:
         states = {}
         for name, part in self.parts.items():
             with suppress(Exception):  # it may have no state yet; `commit` reports other failures
                 states[name] = part.state_dict()
         return states
-
-    def summarize(self) -> list[Any]:
-        """Return values that differ between two calls if an object has changed."""
-        return [self._part_states(), [hidden.capture() for hidden in self._hidden.values()]]
 
     def close(self) -> None:
         """Remove the hooks from the optimizers."""
@@ -235,12 +238,19 @@ class LoopContents:
         optimized = [tensor for optimizer in optimizers for tensor in optimized_tensors(optimizer)]
         return [*optimized, *self.named_parameters().values()]
 
-    def capture(self, current: dict[str, Any], shards: ShardedTensors | None = None) -> Entries:
+    def capture(
+        self,
+        current: dict[str, Any],
+        shards: ShardedTensors | None = None,
+        *,
+        is_walked: bool = False,
+    ) -> Entries:
         """Encode the state of all objects and all plain values.
 
         Args:
             current: The present values, by name.
             shards: Receives the DTensors; without it they are rejected.
+            is_walked: Whether a loop saves the attributes of modules that this method cannot.
 
         Raises:
             CheckpointError: A value cannot be serialized; `where` is its path.
@@ -252,7 +262,7 @@ class LoopContents:
             trees[name] = attributes_of(current[name])
         for name, hidden in self._hidden.items():
             trees[name + HIDDEN], omitted = hidden.capture()
-            require_saved(omitted, self._ignored)
+            require_saved(() if is_walked else omitted, self._ignored)
         names = {id(tensor): name for name, tensor in self.named_parameters().items()}
         trees |= {name + EXTRAS: extras.capture(names) for name, extras in self.optimizers.items()}
         if shards is not None:
@@ -295,11 +305,13 @@ class LoopContents:
                     hidden = self._hidden[name] if module is part else HiddenState(module, name)
                     self._restore_hidden(hidden, decode(name + HIDDEN), same_ranks)
                 _load_weights(module, saved)
-            elif name in self.optimizers and name + EXTRAS in entries:
-                extras = decode(name + EXTRAS, None)
-                self.optimizers[name].restore(decode(name, None), extras, self.named_parameters())
-            else:
-                part.load_state_dict(decode(name))
+                continue
+            with _keeping_groups(part):
+                if name in self.optimizers and name + EXTRAS in entries:
+                    saved, extras = decode(name, None), decode(name + EXTRAS, None)
+                    self.optimizers[name].restore(saved, extras, self.named_parameters())
+                else:
+                    part.load_state_dict(decode(name))
         for name, loader in self._stateful_loaders().items():
             if name in entries:
                 loader.load_state_dict(decode(name))
@@ -345,6 +357,35 @@ class LoopContents:
                 "differently than the saved one. To resume exactly, build the module in the same "
                 "way"
             )
+
+
+@contextmanager
+def _keeping_groups(part: Any) -> Iterator[None]:
+    """Keep the identity of the groups and the state of an optimizer, and of those that it wraps.
+
+    `load_state_dict` replaces these objects, which a wrapper may share with its inner optimizer.
+    """
+    owners = [part]
+    for owner in owners:
+        inner = [it for it in attributes_of(owner).values() if is_a(it, torch.optim.Optimizer)]
+        owners += [optimizer for optimizer in inner if id(optimizer) not in map(id, owners)]
+    before = [(owner, attributes_of(owner)) for owner in owners]
+    yield
+    for owner, attributes in before:
+        for name in attributes.keys() & {"param_groups", "state"}:
+            old, new = attributes[name], attributes_of(owner).get(name)
+            if name == "param_groups" and type(old) is type(new) is list:
+                old[:] = [*map(_move_items, old, new), *new[len(old) :]]
+                set_attribute(owner, name, old)
+            elif is_a(owner, torch.optim.Optimizer) and is_a(old, dict) and is_a(new, dict):
+                set_attribute(owner, name, _move_items(old, new))
+
+
+def _move_items(old: dict[Any, Any], new: dict[Any, Any]) -> dict[Any, Any]:
+    if old is not new:
+        old.clear()
+        old.update(new)
+    return old
 
 
 def _restore_generator(generator: object, saved: object) -> object:

@@ -40,7 +40,8 @@ from mpidl.torch.values import join_tensors
 # Version 1 has no index: see `read_version_1`. Version 2 has no loader states and no shards.
 # Version 3 lacks the states of loaders at the start of the epoch, and the fingerprints.
 # Version 4 lacks the script's variables, the range of a loop that was left, and the packs.
-VERSION = 5
+# Version 5 has an entry for each of the script's changed variables: see `restore_version_5`.
+VERSION = 6
 PACKED_BYTES = 64 << 10  # larger arrays are stored by themselves
 COMMON_PACK, OWN_PACK = f"{ckpt.TORCH}.common", f"{ckpt.TORCH}.own"
 Entries = dict[str, list[Bytes]]

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+import copy
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
-from torch.utils.data import DataLoader
+import torch
+from torch.utils.data import DataLoader, IterableDataset
 
 from mpidl.base.environment import ACCEPT_RESTART
 from mpidl.base.messages import list_names
+from mpidl.base.patches.private import LOADER_ITERATOR_KEY
+from mpidl.base.usercode import generators
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader, count_batches
 from mpidl.torch.resume.sources import UnclaimedStates, registered_loaders
+
+PROBED_SAMPLES = 8
+_probed: WeakSet[Any] = WeakSet()  # the loaders whose persistent workers draw nothing
 
 
 def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:
@@ -30,17 +40,63 @@ def _count_yielded(loader: ResumableLoader) -> int:
     return int((state["epoch"] - 1) * state["layout"].get("batches", 0) + state["batches"])
 
 
-def reject_persistent_workers(loaders: dict[str, Any], ignored: Collection[str]) -> None:
-    """Raise if the workers of a plain DataLoader keep their random generators between epochs."""
+def _collate_and_digest(collate: Callable[[Any], Any], owners: Any, samples: Any) -> list[bytes]:
+    """Return the states of all generators of a worker after it has read a batch."""
+    collate(samples)
+    by_path = generators.host_generators() | generators.find({"owners": owners})
+    return list(map(generators.fingerprint, by_path.values()))
+
+
+def _draws_in_workers(loader: Any) -> bool:
+    """Return whether reading samples advances a generator. A new worker reads them."""
+    dataset, collate = loader.dataset, loader.collate_fn
+    indices = None
+    if not isinstance(dataset, IterableDataset):
+        with _keeping_generators(loader):
+            indices = 2 * list(islice(copy.copy(loader.sampler), PROBED_SAMPLES))
+    probe = DataLoader(
+        dataset,
+        batch_size=None if loader.batch_sampler is None else 1,
+        sampler=indices,
+        num_workers=1,
+        collate_fn=partial(_collate_and_digest, collate, (dataset, collate)),
+        worker_init_fn=loader.worker_init_fn,
+        multiprocessing_context=loader.multiprocessing_context,
+        generator=torch.Generator(),
+    )
+    return len(set(map(tuple, islice(probe, 2 * PROBED_SAMPLES)))) > 1
+
+
+@contextmanager
+def _keeping_generators(loader: Any) -> Iterator[None]:
+    by_path = generators.global_generators() | generators.find({"loader": loader})
+    states = generators.capture(by_path)
+    yield
+    generators.restore(by_path, states)
+
+
+def start_workers(loader: Any) -> None:
+    """Start a loader's persistent workers, for which only its first epoch draws a seed."""
+    if vars(loader)[LOADER_ITERATOR_KEY] is None:
+        with _keeping_generators(loader):
+            iter(loader)
+
+
+def reject_random_workers(loaders: dict[str, Any], ignored: Collection[str]) -> None:
+    """Raise if the persistent workers of a plain DataLoader draw random numbers."""
     for name, loader in loaders.items():
         is_plain = isinstance(loader, DataLoader) and not isinstance(loader, ResumableLoader)
-        if is_plain and getattr(loader, "persistent_workers", False) and name not in ignored:
-            raise ConfigError(
-                f"cannot save the random generators of the persistent workers of {name}",
-                where="mpidl.torch.State",
-                remedy="wrap the loader in mpidl.torch.resumable, or set persistent_workers=False. "
-                f'If a restart may draw other numbers, pass ignore=["{name}"] to State',
-            )
+        is_persistent = is_plain and getattr(loader, "persistent_workers", False)
+        if is_persistent and name not in ignored and loader not in _probed:
+            if _draws_in_workers(loader):
+                raise ConfigError(
+                    f"cannot save the random generators of the persistent workers of {name}",
+                    where="mpidl.torch.State",
+                    remedy="wrap the loader in mpidl.torch.resumable, or set "
+                    "persistent_workers=False. If a restart may draw other numbers, pass "
+                    f'ignore=["{name}"] to State',
+                )
+            _probed.add(loader)
 
 
 class LoaderStates:

@@ -126,6 +126,11 @@ class EpochIteration:
         return isinstance(self.loader, ResumableLoader) and not self.loader.legacy_seeds
 
     @property
+    def has_position(self) -> bool:
+        """Return whether the loader may continue from its state, instead of being replayed."""
+        return self.is_resumable or (self.has_custom_state and not self.is_wrapped)
+
+    @property
     def is_last(self) -> bool:
         """Return whether the current batch is known to be the last."""
         epoch = self.loader.running_epoch if self.is_resumable else None
