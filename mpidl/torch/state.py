@@ -208,8 +208,8 @@ class State:
         status `STOPPED`. Both happen between two items, or between two batches of `iterate` if an
         optimizer has just stepped.
 
-        The loop also saves the caller's local and global variables that it changes: plain values,
-        modules, optimizers, schedulers, generators, and such attributes of the script's objects.
+        The loop also saves what it changes in all that the caller can reach: variables, closures,
+        the script's classes and modules, and the attributes and items of any object.
 
             best_loss = float("inf")
             for epoch in state.loop(range(epochs)):
@@ -227,7 +227,8 @@ class State:
             after: Also stop this many seconds after the program started.
 
         Raises:
-            ConfigError: This State has had a loop before.
+            ConfigError: This State has had a loop before, or a script with other arguments has
+                written its checkpoints.
             CheckpointError: On all ranks, if the loop changes state that cannot be saved.
         """
         if self._loop is not None:

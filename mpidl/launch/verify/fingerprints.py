@@ -47,6 +47,15 @@ def numbered_state(optimizer: Optimizer) -> dict[str, Any]:
     }
 
 
+def list_attributes(optimizer: Optimizer) -> list[str]:
+    """Return the names of an optimizer's public counters and tensors, which no digest covers."""
+    return [
+        name
+        for name, value in attributes_of(optimizer).items()
+        if not name.startswith("_") and (type(value) in (int, float) or is_a(value, Tensor))
+    ]
+
+
 class PendingDigest:
     """The digest of some tensors and numbers. Only `read` waits for a GPU."""
 

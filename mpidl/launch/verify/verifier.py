@@ -30,6 +30,7 @@ from mpidl.launch.steps import StepCounter, count_callers, host_learning_rate, p
 from mpidl.launch.verify import fingerprints
 from mpidl.launch.verify.fingerprints import PendingDigest, digest_weights, take_fingerprint
 from mpidl.launch.verify.history import (
+    OPTIMIZER,
     RATE,
     SCHEDULE,
     WEIGHTS,
@@ -324,7 +325,8 @@ class RestartVerifier:
             self.step = 0
         checkpoint = source or next(reversed(history.checkpoints), None)
         is_initial = bool(current) and current[0].weights == history.initial_weights
-        self._report(verdict, checkpoint, has_initial_weights=is_initial)
+        shown = replace(verdict, parts=_mark_uncompared(verdict.parts, checkpoint, optimizer))
+        self._report(shown, checkpoint, has_initial_weights=is_initial)
         restart.on_verdict(verdict.step, source)
         self._schedule = _ScheduleWatch(optimizer, history)
         if source is not None and verdict.parts.get(RATE) and SCHEDULE not in verdict.parts:
@@ -349,6 +351,22 @@ class RestartVerifier:
             report_finding(verdict.describe(), is_warning=verdict.has_loss)
         elif verdict.has_loss:
             logger.warning(f"rank {self.rank} {verdict.describe()}")
+
+
+def _mark_uncompared(
+    parts: Matches, checkpoint: CheckpointFingerprint | None, optimizer: Optimizer
+) -> Matches:
+    """Return the parts of a verdict, with None for those that no fingerprint covers."""
+    if not parts or checkpoint is None:
+        return parts
+    saved = [each for state in (*checkpoint.at_save, checkpoint.at_next_step) for each in state]
+    names = [f"optimizer.{name}" for name in fingerprints.list_attributes(optimizer)]
+    if parts.get(RATE) and not any(each.rates for each in saved):
+        names.append(RATE)
+    has_state = bool(fingerprints.numbered_state(optimizer))
+    if parts.get(OPTIMIZER) and has_state and not any(each.state or each.counts for each in saved):
+        names.append(OPTIMIZER)
+    return parts | dict.fromkeys(names)
 
 
 def _fingerprint_all(stepping: Optimizer, history: FingerprintHistory) -> Fingerprints:

@@ -97,12 +97,12 @@ def digest_contents(items: Iterable[Any], known: Collection[int]) -> tuple[bytes
         for cls in dict.fromkeys(classes):
             if not (reach.is_constant(cls) or reach.is_ignored_class(cls)):
                 members = list(compress(level, map(is_, classes, repeat(cls))))
-                by_id = dict(zip(map(id, members), members, strict=True))
-                for repeated in by_id.keys() & seen:
-                    del by_id[repeated]
-                seen.update(by_id)
-                if by_id:
-                    digest.update(repr(_read_members(list(by_id.values()), below)).encode())
+                new = set(map(id, members)) - seen
+                seen |= new
+                if len(new) < len(members):
+                    members = list({id(it): it for it in members if id(it) in new}.values())
+                if members:
+                    digest.update(repr(_read_members(members, below)).encode())
         level = below
     return digest.digest(), alive
 
@@ -116,7 +116,7 @@ def _read_members(members: list[Any], below: list[Any]) -> object:
         return sum(map(private.tensor_version, members))
     if len(members) > MANY and type(first) is np.ndarray:
         return hash(tuple(map(hash, map(np.ndarray.tobytes, members))))
-    if reach.is_leaf(first):
+    if reach.is_leaf(first) or is_a(first, np.ndarray):
         return list(map(fingerprint, members))
     sizes: list[int] = []
     if base := container_base(first):

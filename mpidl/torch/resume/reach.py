@@ -49,19 +49,28 @@ from mpidl.torch.resume.loaders import start_workers
 from mpidl.torch.resume.sources import has_state
 
 CLASS, GLOBALS = "__class__", "__globals__"
-# Files, loggers, trackers, plots, progress bars, caches, threads, and the program that runs a script
+# Files, loggers, trackers, plots, progress bars, caches, threads, and test or notebook hosts
 _IGNORED_PACKAGES = """
     _csv csv tempfile zipfile tarfile shelve h5py netCDF4 zarr sqlite3 lmdb fsspec os posix logging
     loguru structlog tensorboard tensorboardX wandb mlflow comet_ml neptune clearml aim visdom
     matplotlib seaborn plotly tqdm rich progressbar alive_progress functools cachetools joblib
-    weakref _weakrefset threading _thread queue _queue concurrent multiprocessing asyncio subprocess
+    weakref _weakrefset threading queue _queue concurrent multiprocessing asyncio subprocess
     socket contextlib mpi4py mpidl IPython ipykernel _pytest torch.utils.tensorboard torch.profiler
     torch.autograd torch.cuda.streams torch.cuda.graphs torch.distributed torch.fx torch.jit
     torch._C._distributed_c10d torch._dynamo torch._ops
 """
 _IGNORED = tuple(f"{name}." for name in _IGNORED_PACKAGES.split())
 # Their objects fill caches when they are read, or cannot change.
-_CONSTANT_PACKAGES = {"PIL", "pyarrow", "tokenizers", "typing", "re", "datetime", "dataclasses"}
+_CONSTANT_PACKAGES = {
+    "_thread",
+    "PIL",
+    "pyarrow",
+    "tokenizers",
+    "typing",
+    "re",
+    "datetime",
+    "dataclasses",
+}
 _CONSTANTS = (
     *(int, float, complex, str, bytes, range, slice, np.generic, np.dtype, enum.Enum, PurePath),
     *(torch.dtype, torch.device, torch.Size, argparse.ArgumentParser, BuiltinFunctionType),
@@ -143,10 +152,15 @@ def is_code(value: Any) -> bool:
     return is_a(value, _CODE)
 
 
+def holds_objects(value: Any) -> bool:
+    """Return whether a value is an array of Python objects, which counts as a container."""
+    return type(value) is np.ndarray and value.dtype == object
+
+
 def is_leaf(value: Any) -> bool:
     """Return whether a value may change, but cannot be taken apart."""
     cls = type(value)
-    if is_constant(cls) or is_code(value):
+    if is_constant(cls) or is_code(value) or holds_objects(value):
         return False
     is_foreign_iterator = is_iterator(value) and is_library(str(cls.__module__))
     return is_foreign_iterator or bool(generators.kind_of(value)) or not is_transparent(cls)
@@ -164,7 +178,7 @@ def items_in(value: Any) -> Any:
     """Return a copy of a container's items as a dict or a list, or None for other values."""
     base = container_base(value)
     if base is None:
-        return None
+        return list(value.flat) if holds_objects(value) else None
     return dict(base.items(value)) if issubclass(base, dict) else list(base.__iter__(value))
 
 
@@ -255,5 +269,7 @@ def remove_field(owner: Any, name: str) -> None:
         return
     if is_a(owner, type):
         type.__delattr__(owner, name)
-    elif not (is_a(owner, Module) and name in BOOKKEEPING):  # `fields_of` omits an empty table
+    elif is_a(owner, Module) and name in BOOKKEEPING:  # `fields_of` omits an empty table
+        vars(owner)[name].clear()
+    else:
         object.__delattr__(owner, name)

@@ -170,7 +170,7 @@ class Scope:
         find_place = self.inner.walk.find if self.inner else None
         unpacker = ValueUnpacker(table, self._walks, saved.shards, find_place)
         for action, path, value, length, is_early in rows:
-            if only_early and not is_early or is_named(path, self.ignored):
+            if (only_early and not is_early) or is_named(path, self.ignored):
                 continue
             if not saved.same_ranks and length != self.walk.initial_length(path):
                 saved.unfit.append(dotted(path))  # such as this rank's part of the samples

@@ -223,7 +223,7 @@ class ScriptWalk:
     def _open(self, record: Record) -> None:
         value, limits = record.value, self._limits
         is_saved = id(value) in limits.saved or (record.is_given and not limits.compares_given)
-        if id(value) in limits.closed or reach.is_constant(type(value)) and record.path:
+        if id(value) in limits.closed or (reach.is_constant(type(value)) and record.path):
             return
         if record.path and reach.is_leaf(value):
             if is_a(value, torch.Tensor) and limits.compares_given:
@@ -389,48 +389,50 @@ class ScriptWalk:
         is_large = digests.is_large(value)
         if is_large and not record.owner and digests.sample_fingerprint(value) != record.sample:
             record.changed.add(None)
-        elif not (is_quick and is_large):
-            if digests.fingerprint(value, self._limits.sources) not in (None, record.summary):
-                record.changed.add(None)
-                record.is_unseen = is_large
+            return
+        now = None if is_quick and is_large else digests.fingerprint(value, self._limits.sources)
+        if now not in (None, record.summary):
+            record.changed.add(None)
+            record.is_unseen = is_large
 
     def _compare_holder(self, record: Record, is_quick: bool) -> Iterator[Change]:
-        value = record.value
-        assert record.fields is not None
-        before = record.fields
-        now = reach.fields_of(value) if record.path else self._view()
-        items = None
-        if record.items is not None:
-            items = self._compare_items(record, is_quick)
-            if None in record.changed:
-                yield Change("update", record.path, value, record)
-            elif items is not None:
-                before, now = before | record.keyed, now | _keyed(items)
+        before = record.fields or {}
+        now = reach.fields_of(record.value) if record.path else self._view()
+        items = None if record.items is None else self._compare_items(record, is_quick)
+        if items is not None:
+            before = before | record.keyed
+            now |= _keyed(items)
+        if None in record.changed:
+            yield Change("update", record.path, record.value, record)
         if record.is_long:
-            if not (is_quick or MISSING in record.changed):
-                if self._digest_items(record)[0] != record.summary:
-                    record.changed.add(MISSING)
-                    record.is_unseen = True
-            for key, item in record.keyed.items() if MISSING in record.changed else ():
-                yield from self._update_all(item, (*record.path, key), record)
+            yield from self._compare_contents(record, is_quick)
         for key, child in now.items():
-            if key in record.changed or not _is_same(child, before.get(key, MISSING)):
-                if not (self.is_ignored(record, key) or reach.is_ignored(child)):
-                    record.changed.add(key)
-                    yield Change("assign", (*record.path, key), child, record)
-        for key in (before.keys() | record.changed) - now.keys() - {None, MISSING}:
-            is_item = type(key) is tuple
-            if record.path and not (self.is_ignored(record, key) or is_item and items is None):
-                if before.get(key) is not MISSING and not reach.is_ignored(before.get(key)):
-                    record.changed.add(key)
-                    yield Change("delete", (*record.path, key), None, record)
+            is_changed = key in record.changed or not _is_same(child, before.get(key, MISSING))
+            if is_changed and not (self.is_ignored(record, key) or reach.is_ignored(child)):
+                record.changed.add(key)
+                yield Change("assign", (*record.path, key), child, record)
+        for key in (before.keys() | record.changed) - now.keys() if record.path else ():
+            is_key = key not in (None, MISSING) and (items is not None or type(key) is not tuple)
+            was_ignored = before.get(key) is MISSING or reach.is_ignored(before.get(key))
+            if is_key and not (was_ignored or self.is_ignored(record, key)):
+                record.changed.add(key)
+                yield Change("delete", (*record.path, key), None, record)
+
+    def _compare_contents(self, record: Record, is_quick: bool) -> Iterator[Change]:
+        """Yield updates of all initial items of a long container, if any of them has changed."""
+        is_due = not (is_quick or MISSING in record.changed)
+        if is_due and self._digest_items(record)[0] != record.summary:
+            record.changed.add(MISSING)
+            record.is_unseen = True
+        for key, item in record.keyed.items() if MISSING in record.changed else ():
+            yield from self._update_all(item, (*record.path, key), record)
 
     def _compare_items(self, record: Record, is_quick: bool) -> dict[Any, Any] | None:
         """Note whether a container must be saved whole, or return its items to compare by key."""
         value, before = record.value, record.items
         if None in record.changed:
             return None
-        is_same = size_of(value) == len(before)
+        is_same = (value.size if reach.holds_objects(value) else size_of(value)) == len(before)
         if is_same and record.weight > HUGE and type(value) is list:
             step = len(before) // 16 + 1
             is_same = all(map(is_, value[::step], before[::step]))
@@ -441,9 +443,9 @@ class ScriptWalk:
         if type(items) is dict and not record.is_long and len(items) <= LONG:
             # Item by item, so that the script may edit the constant ones
             kept = [key for key in before if key in items]
-            if all(type(key) in (str, int) for key in (*before, *items)):
-                if list(items)[: len(kept)] == kept:
-                    return items
+            has_names = all(type(key) in (str, int) for key in (*before, *items))
+            if has_names and list(items)[: len(kept)] == kept:
+                return items
         if not (is_same and all(map(is_, _flat(items), _flat(before)))):
             record.changed.add(None)
             record.is_unseen = is_sampled

@@ -192,13 +192,48 @@ BREAKS = [
         "end": "recent.append(error)\nif len(recent) == 3 and error > recent[0]:\n    break",
     },
 ]
+# State that no variable holds directly, or that the loop creates
+INDIRECT = [
+    {
+        "setup": "class CFG:\n    scale = 1.0",
+        "batch": "x = x * CFG.scale",
+        "end": "CFG.scale *= 0.9",
+    },
+    {
+        "setup": "def make():\n    n = 0\n    def count():\n        nonlocal n\n        n += 1\n"
+        "        return n\n    return count\ncount = make()",
+        "batch": "x = x + 1 / count()",
+    },
+    {"head": "if epoch % 3 == 0:\n    shift = torch.rand(4)", "batch": "x = x + shift"},
+    {"batch": "if steps == 0:\n    first = x.mean()\nx = x - first"},
+    {
+        "head": "if epoch % 4 == 0:\n    noise = torch.distributions.Normal(0.0, 0.1 + epoch / 9)",
+        "batch": "x = x + noise.sample()",
+    },
+    {
+        "head": "if epoch == 2:\n    late = lr_scheduler.ExponentialLR(optimizer, 0.9)",
+        "end": "if epoch >= 2:\n    late.step()",
+    },
+    {
+        "setup": "rows_seen = []",
+        "head": "row = {'steps': 0}\nrows_seen.append(row)",
+        "step": "row['steps'] += 1",
+        "result": "rows_seen",
+    },
+    {
+        "setup": "copies = []",
+        "end": "copies.append(copy.deepcopy(model))",
+        "result": "[each.state_dict() for each in copies]",
+    },
+]
 
 
 def write_script(draw):
     """Return the text of a script. It calls `tick()` after each step, and after the loop."""
     chosen = [draw.choice(BATCH_SOURCES), draw.choice(BEST)]
-    for variants in (AVERAGES, SECOND_MODELS, SCHEDULERS, GENERATORS, BREAKS):
-        chosen += [draw.choice(variants)] if draw.random() < 0.5 else []
+    for variants in (AVERAGES, SECOND_MODELS, SCHEDULERS, GENERATORS, BREAKS, INDIRECT, INDIRECT):
+        if draw.random() < 0.5 and (variant := draw.choice(variants)) not in chosen:
+            chosen.append(variant)
 
     def code(place):
         return "".join(f"{variant[place]}\n" for variant in chosen if place in variant)

@@ -130,6 +130,23 @@ def test_a_launched_loop_continues_other_arguments_only_with_resume():
     identity.check_identity(Path("out"), will_train=True)
 
 
+def test_a_plain_script_continues_other_arguments_only_on_request_or_in_a_restart(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    identify("--fold=0")
+    save(None, 1)
+    identity.record_checkpoint(Path("out/1"), 1)
+    identify("--fold=1")
+    with raises(ConfigError, match="--fold=0") as caught:
+        identity.check_identity(Path("out"), will_train=True)
+    assert "MPIDL_RESUME=1" in caught.value.remedy
+    identity.check_identity(Path("out"), will_train=False)
+    for name in "MPIDL_RESUME", "SLURM_RESTART_COUNT":
+        with monkeypatch.context() as patch:
+            patch.setenv(name, "1")
+            identify("--fold=1")
+            identity.check_identity(Path("out"), will_train=True)
+
+
 @pytest.mark.parametrize(
     "line",
     [

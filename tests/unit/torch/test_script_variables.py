@@ -7,6 +7,7 @@ import sys
 from argparse import Namespace
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from mpidl.errors import CheckpointError, ConfigError
@@ -83,11 +84,22 @@ def cycle_loader(state, model):
         next(batches)
 
 
-def replace_optimizer(state, model):
-    second = torch.optim.SGD(model.parameters())
+def replace_function(state, model):
+    schedule = abs
     for _ in state.loop(range(3)):
-        second = torch.optim.Adam(model.parameters())
-    return second
+        schedule = lambda step: step  # noqa: E731
+    return schedule
+
+
+def spawn_seeds(state, model):
+    seeds = np.random.SeedSequence(0)
+    for _ in state.loop(range(3)):
+        seeds.spawn(1)
+
+
+def add_hook(state, model):
+    for _ in state.loop(range(3)):
+        model.weight.register_hook(lambda gradient: 2 * gradient)
 
 
 def advance_attribute(state, model):
@@ -100,7 +112,9 @@ def advance_attribute(state, model):
     [
         (advance_iterator, "counter"),
         (cycle_loader, "batches"),
-        (replace_optimizer, "second"),
+        (replace_function, "schedule"),
+        (spawn_seeds, "seeds"),
+        (add_hook, "model.weight"),
         (advance_attribute, "model.counter"),
     ],
 )
@@ -133,8 +147,10 @@ def test_files_random_streams_and_batches_do_not_stop_a_loop(tmp_path):
     assert run(4, "parts") == run(4, "whole")
 
 
-def test_persistent_workers_are_rejected_before_the_first_item(tmp_path):
-    loader = torch.utils.data.DataLoader(range(4), num_workers=1, persistent_workers=True)
+def test_random_persistent_workers_are_rejected_before_the_first_item(tmp_path):
+    loader = torch.utils.data.DataLoader(
+        range(4), num_workers=1, persistent_workers=True, collate_fn=lambda batch: torch.rand(1)
+    )
     with pytest.raises(ConfigError, match="persistent"):
         next(State(tmp_path).loop(range(len(loader))))
     assert next(State(tmp_path, ignore=["loader"]).loop(range(2))) == 0

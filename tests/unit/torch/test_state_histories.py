@@ -55,7 +55,8 @@ def train(folder, tick, wrap, keep=3, **options):
     log = []
     epochs = range(1, EPOCHS + 1)
     if folder:
-        state = State(folder, keep=keep, model=model, optimizer=optimizer, decay=decay, noise=noise)
+        parts = {"model": model, "optimizer": optimizer, "decay": decay, "noise": noise}
+        state = State(folder, keep=keep, ignore=["tick"], **parts)
         epochs = state.loop(epochs, variables=lambda: log, **options)
     for epoch in epochs:
         decay.step()

@@ -237,7 +237,9 @@ def test_a_position_applies_only_to_its_item(tmp_path, restart):
 def test_generators_and_workers_that_cannot_resume_are_named(tmp_path, capfd):
     model = torch.nn.Identity()
     state = State(tmp_path, model=model)
-    loader = torch.utils.data.DataLoader("a", num_workers=1, persistent_workers=True)
+    loader = torch.utils.data.DataLoader(
+        "a", num_workers=1, persistent_workers=True, collate_fn=lambda batch: torch.rand(1)
+    )
     with raises(ConfigError, match="persistent"):
         next(state.iterate(loader))
     state.commit()
