@@ -342,11 +342,13 @@ class State:
         # Look for what cannot be saved after 1, 2, 4, ... batches, and after so many items.
         is_in_item = self._loop.is_in_item
         self._pauses[is_in_item] += 1
-        if self._pauses[is_in_item].bit_count() == 1:
-            with self._context.fail_together("saving the state of the loop"):
-                self._script.compare(is_quick=is_in_item or self._pauses[False] > 1)
         # A commit raises these errors on all ranks.
         has_error = self._writer.error is not None or self._verification.has_failed
+        if self._pauses[is_in_item].bit_count() == 1:
+            try:
+                self._script.compare(is_quick=is_in_item or self._pauses[False] > 1)
+            except Exception:
+                has_error = True
         action = self._loop.agree(self._context, is_due=has_error or bool(self._script.lost))
         if action == LoopAction.COMMIT:
             # A subclass that extends `commit` may use the file at once.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import pickle
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from itertools import chain, compress, repeat
 from operator import is_
 from types import SimpleNamespace
@@ -24,7 +24,8 @@ from mpidl.torch.resume.tables import is_table
 
 LARGE = 16 << 20  # bytes above which only commits read all of an array
 SAMPLE = 256  # the rows or items of a large value that are read between commits
-MANY = 20_000  # tensors of one container, above which their version counters replace checksums
+CHUNK = 512  # items of a long container that share a fingerprint
+MANY = 20_000  # items above which the version counters of their tensors replace checksums
 
 
 def is_large(value: Any) -> bool:
@@ -76,19 +77,22 @@ def count_hooks(tensor: Any) -> int:
     return sum(not (reach.is_ignored(hook) or reach.is_library_closure(hook)) for hook in hooks)
 
 
-def digest_contents(items: Iterable[Any], known: Collection[int]) -> tuple[bytes, list[Any]]:
-    """Return a fingerprint of all that is within many objects, and the objects that it depends on.
+def digest_chunks(items: list[Any], known: Collection[int], alive: list[Any]) -> list[bytes]:
+    """Return a fingerprint of all that is within each `CHUNK` of many objects.
 
-    It covers their ids, so the caller must keep them alive. Each level is read class by class, so
-    that no Python code runs for each of a million samples.
+    Each level is read class by class, so that no Python code runs for each of a million samples.
 
     Args:
         known: The ids of the objects that are compared elsewhere.
+        alive: Receives the objects whose ids the fingerprints cover, and which must stay alive.
     """
-    digest = hashlib.sha256()
     seen = set(known)
-    alive: list[Any] = []
-    level = list(items)
+    starts = range(0, len(items), CHUNK)
+    return [_digest_levels(items[at : at + CHUNK], seen, alive, len(items) > MANY) for at in starts]
+
+
+def _digest_levels(level: list[Any], seen: set[int], alive: list[Any], is_many: bool) -> bytes:
+    digest = hashlib.sha256()
     while level:
         alive.append(level)
         digest.update(np.fromiter(map(id, level), np.int64, len(level)).data)
@@ -102,19 +106,19 @@ def digest_contents(items: Iterable[Any], known: Collection[int]) -> tuple[bytes
                 if len(new) < len(members):
                     members = list({id(it): it for it in members if id(it) in new}.values())
                 if members:
-                    digest.update(repr(_read_members(members, below)).encode())
+                    digest.update(repr(_read_members(members, below, is_many)).encode())
         level = below
-    return digest.digest(), alive
+    return digest.digest()
 
 
-def _read_members(members: list[Any], below: list[Any]) -> object:
+def _read_members(members: list[Any], below: list[Any], is_many: bool) -> object:
     """Append the contents of objects of one class to `below`, and summarize what else they hold."""
     first = members[0]
     if reach.is_code(first):
         return None
-    if len(members) > MANY and type(first) is torch.Tensor and not first.is_inference():
+    if is_many and type(first) is torch.Tensor and not first.is_inference():
         return sum(map(private.tensor_version, members))
-    if len(members) > MANY and type(first) is np.ndarray:
+    if is_many and type(first) is np.ndarray:
         return hash(tuple(map(hash, map(np.ndarray.tobytes, members))))
     if reach.is_leaf(first) or is_a(first, np.ndarray):
         return list(map(fingerprint, members))

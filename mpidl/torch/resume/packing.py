@@ -1,11 +1,12 @@
 """Turns the objects that a loop has created or changed into plain data, and back.
 
-A packed value is a constant, a tensor, an array, or one of these tuples:
+A packed value is a constant, or one of these references:
 
 * ("initial", path): an object that the restarted script has too
 * ("view", path): a tensor that shares the memory of an initial one, as in a `state_dict`
 * ("named", module, name): a class or a function of `_NAMED`
-* ("node", index): an entry in the table of nodes, which keeps shared objects shared
+* ("outer", index): a node of the loop around an epoch
+* [index]: an entry in the table of nodes, which keeps shared objects shared
 
 No constructor runs when a node is rebuilt, and a file can name no other code than this.
 """
@@ -48,6 +49,7 @@ from mpidl.torch.resume.walk import Path, ScriptWalk
 
 _NAMED = ("torch.nn.", "torch.optim.", "torch.distributions.", "torch.utils.data.", "torch.amp.")
 _BUILTINS = {*nodes.SEQUENCES.values(), *nodes.MAPPINGS.values(), *nodes.BUILTIN_CLASSES.values()}
+_PLAIN = {"list": list, "tuple": tuple, "dict": dict}
 FEW = 64  # items of a container that a copy includes; further ones are read when it is saved
 # A node is a list: its kind, a path at which to reuse an object, and its content.
 Node = list[Any]
@@ -80,6 +82,7 @@ class ValuePacker:
         find_place: Returns a path at which a restart will have made the same object, or None.
         copies: Whether the result must stay as it is while the loop continues. Parameters and the
             items of long containers are exempt.
+        outer: A packer whose nodes this one refers to, instead of repeating them.
     """
 
     def __init__(
@@ -88,14 +91,16 @@ class ValuePacker:
         find_place: Callable[[Any], Path | None] = lambda value: None,
         *,
         copies: bool = False,
+        outer: ValuePacker | None = None,
     ) -> None:
+        self._shared = {} if outer is None else outer._done
         self._walks = walks
         self._find_place = find_place
         self._copies = copies
         self._conversions = list_conversions()
         self._nodes: list[Node] = []
         self._done: dict[int, tuple[int, Any]] = {}  # keeps objects alive, so ids stay unique
-        self._postponed: list[Node] = []
+        self._postponed: list[list[Any]] = []
         self._large: list[tuple[Node, Any]] = []
         self._labels: list[str] = []  # of each node, the name of the variable that it came with
 
@@ -134,8 +139,10 @@ class ValuePacker:
             return value
         if (path := self._path_of(value)) is not None:
             return "initial", path
+        if id(value) in self._shared:
+            return "outer", self._shared[id(value)][0]
         if id(value) in self._done:
-            return "node", self._done[id(value)][0]
+            return [self._done[id(value)][0]]
         if reach.is_ignored(value) or reach.is_library_closure(value):
             return None
         if is_function_or_class(value):
@@ -147,13 +154,15 @@ class ValuePacker:
         self._done[id(value)] = len(self._nodes), value
         return self._add_node(value, self._find_place(value))
 
-    def _add_node(self, value: Any, place: Path | None) -> tuple[str, int]:
+    def _add_node(self, value: Any, place: Path | None) -> list[int]:
         node: Node = ["value", place, value]
-        packed = "node", len(self._nodes)
+        packed = [len(self._nodes)]
         self._nodes.append(node)
         cls = type(value)
         is_array = cls is np.ndarray and not value.dtype.hasobject
-        if is_a(value, torch.Tensor) or is_array or cls is bytearray:
+        if cls in _PLAIN.values():
+            node[::2] = cls.__name__, self._pack_items(value)
+        elif is_a(value, torch.Tensor) or is_array or cls is bytearray:
             is_plain = is_array or cls is torch.Tensor or cls is _sharded_class()
             if not (is_plain or codec.can_encode(value)):
                 raise UnsavableError(f"a tensor of the class {cls.__qualname__}")
@@ -186,7 +195,6 @@ class ValuePacker:
             self._large.append((node, value))
 
     def _take_apart(self, value: Any, node: Node) -> None:
-        is_own_dict = uses_itself_as_dict(value)
         fields = reach.fields_of(value)
         if is_a(value, Module) or reach.saves_position(value):  # a new one needs all attributes
             fields = attributes_of(value)
@@ -196,15 +204,19 @@ class ValuePacker:
             for name, item in fields.items()
             if not reach.is_library_closure(item)  # such as a scheduler's wrapper around `step`
         }
-        items = reach.items_in(value)
+        option = value.maxlen if is_a(value, deque) else uses_itself_as_dict(value)
+        node[::2] = "object", [self._pack(type(value)), option, fields, self._pack_items(value)]
+
+    def _pack_items(self, value: Any) -> list[Any]:
+        """Return the packed items of a container; for a dict, its keys and values in turn."""
+        items = reach.items_in(value) or []
         if type(items) is dict:
             items = list(chain.from_iterable(items.items()))
-        option = value.maxlen if is_a(value, deque) else is_own_dict
-        node[::2] = "object", [self._pack(type(value)), option, fields, items]
-        if self._copies and len(items or ()) > FEW:
-            self._postponed.append(node)
-        elif items and not ATOMS.issuperset(map(type, items)):
-            node[2][3] = list(map(self._pack, items))
+        if self._copies and len(items) > FEW:
+            self._postponed.append(items)
+        elif not ATOMS.issuperset(map(type, items)):
+            return list(map(self._pack, items))
+        return items
 
     def release_unchanged(self) -> None:
         """Replace the copies of large arrays by their originals, if these are still the same."""
@@ -217,12 +229,13 @@ class ValuePacker:
         """Pack what a copy has postponed, and release the records."""
         self._copies = False
         while self._postponed:
-            content = self._postponed.pop()[2]
-            for index, item in enumerate(content[3]):
-                content[3][index] = None
-                with suppress(UnsavableError):  # a commit reports it
-                    content[3][index] = self.add(item, "item")
-        self._walks, self._done = [], {}
+            items = self._postponed.pop()
+            for index, item in enumerate(items):
+                if type(item) not in ATOMS:
+                    items[index] = None
+                    with suppress(UnsavableError):  # a commit reports it
+                        items[index] = self.add(item, "item")
+        self._walks, self._done, self._shared = [], {}, {}
         self._find_place = lambda value: None
 
     def list_nodes(self, prefix: str, shards: ShardedTensors) -> list[Node]:
@@ -253,7 +266,9 @@ class ValueUnpacker:
         walks: list[ScriptWalk],
         shards: ShardedTensors,
         find_place: Callable[[Path], Any] | None,
+        outer: ValueUnpacker | None,
     ) -> None:
+        self._outer = outer
         self._table = table
         self._walks = walks
         self._shards = shards
@@ -263,26 +278,29 @@ class ValueUnpacker:
 
     def unpack(self, packed: Any) -> Any:
         """Return the value of a packed one."""
+        if type(packed) is list:
+            (index,) = packed
+            if index not in self._done:
+                place, present = self._table[index][1], None
+                if place is not None and self._find_place is not None:
+                    with suppress(LookupError):
+                        present = self._find_place(place)
+                self._done[index] = self._build(index, present)
+            return self._done[index]
         if type(packed) is not tuple:
             return packed
+        if packed[0] == "outer" and self._outer is not None:
+            return self._outer.unpack([packed[1]])
         if packed[0] == "named":
             if (code := _find_named(*packed[1:])) is None:
                 raise LookupError(f"the script has not imported {'.'.join(packed[1:])}")
             return code
-        if packed[0] != "node":
-            value = self._walks[packed[1][0]].find(packed[1][1:])
-            return value.detach() if packed[0] == "view" else value
-        if packed[1] not in self._done:
-            place, present = self._table[packed[1]][1], None
-            if place is not None and self._find_place is not None:
-                with suppress(LookupError):
-                    present = self._find_place(place)
-            self._done[packed[1]] = self._build(packed[1], present)
-        return self._done[packed[1]]
+        value = self._walks[packed[1][0]].find(packed[1][1:])
+        return value.detach() if packed[0] == "view" else value
 
     def update(self, present: Any, packed: Any) -> None:
         """Give an initial object the content that was packed with `is_update`."""
-        value = self._build(packed[1], present)
+        value = self._build(packed[0], present)
         if value is not present and is_a(present, torch.Tensor) and is_a(value, torch.Tensor):
             if torch.nn.parameter.is_lazy(present):
                 present.materialize(value.shape)
@@ -293,6 +311,8 @@ class ValueUnpacker:
     def _build(self, index: int, present: Any) -> Any:
         """Return the object of a node, which is `present` if that can hold its content."""
         kind, _, content = self._table[index]
+        if kind in _PLAIN:
+            return self._assemble(index, present, _PLAIN[kind], None, {}, content)
         if kind == "object":
             return self._assemble(index, present, *content)
         if kind == "generator":

@@ -45,12 +45,14 @@ class SavedVariables:
 
     Attributes:
         unfit: The names that were not restored, because their size depends on the number of ranks.
+        unpacker: Has the new objects of the loop, to which the running epoch may refer.
     """
 
     entries: Entries = field(default_factory=dict)
     shards: ShardedTensors = field(default_factory=lambda: ShardedTensors({}))
     same_ranks: bool = True
     unfit: list[str] = field(default_factory=list)
+    unpacker: ValueUnpacker | None = None
 
 
 @dataclass
@@ -117,10 +119,14 @@ class Scope:
             elif not only_tensors and record.is_leaf and codec.can_encode(record.value):
                 record.changed.add(None)
 
-    def pack(self, *, is_quick: bool = False, copies: bool = False) -> PackedChanges:
+    def pack(
+        self, *, is_quick: bool = False, copies: bool = False, outer: PackedChanges | None = None
+    ) -> PackedChanges:
         """Return what has changed. See `ScriptWalk` and `ValuePacker` for the arguments."""
         find_place = self.inner.walk.path_of if self.inner else lambda value: None
-        packed = PackedChanges(ValuePacker(self._walks, find_place, copies=copies))
+        packed = PackedChanges(
+            ValuePacker(self._walks, find_place, copies=copies, outer=outer and outer.packer)
+        )
         packed.omitted |= self.walk.unchecked
         for change in self.walk.find_changes(is_quick=is_quick):
             name, record = dotted(change.path), change.record
@@ -168,7 +174,9 @@ class Scope:
             saved.entries[prefix + CHANGES], prefix, None, current_gpu()
         )
         find_place = self.inner.walk.find if self.inner else None
-        unpacker = ValueUnpacker(table, self._walks, saved.shards, find_place)
+        unpacker = ValueUnpacker(table, self._walks, saved.shards, find_place, saved.unpacker)
+        if self.inner is not None:
+            saved.unpacker = unpacker
         for action, path, value, length, is_early in rows:
             if (only_early and not is_early) or is_named(path, self.ignored):
                 continue

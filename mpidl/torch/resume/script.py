@@ -324,7 +324,8 @@ class ScriptState:
                     has_same_globals and name not in view.local_names
                 )
                 is_leftover = self._leftovers.get(name) is value and not is_scalar(value)
-                if is_shared and (name in (outer.walk.root.fields or ()) or is_leftover):
+                is_carried = name in (outer.walk.root.fields or ()) and self._frame.need(name)
+                if is_shared and (is_carried or is_leftover):
                     skipped.add(name)
             limits = replace(limits, outer=outer.walk.records, skipped=skipped)
             outer.inner = scope = Scope(reference.view, {}, limits, reference.need, outer)
@@ -354,11 +355,15 @@ class ScriptState:
         for extras in self._extras.values():
             extras.hook.remove()
         self._frame = None
+        self._layouts = {}
         self.end_item()
 
     def compare(self, *, is_quick: bool = False) -> dict[str, PackedChanges]:
         """Return the changes of each scope, and set `lost`."""
-        changes = {name: scope.pack(is_quick=is_quick) for name, scope in self._scopes.items()}
+        changes: dict[str, PackedChanges] = {}
+        for prefix, scope in self._scopes.items():
+            outer = changes.get(LOOP) if prefix == EPOCH else None
+            changes[prefix] = scope.pack(is_quick=is_quick, outer=outer)
         self.lost = {name: what for each in changes.values() for name, what in each.lost.items()}
         for name, before in self._layouts.items():
             now = _layout_of(self._contents.modules[name])

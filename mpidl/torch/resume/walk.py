@@ -3,7 +3,7 @@
 The walk is breadth first, so each object gets its shortest path from a variable. A restarted script
 has a like object at that path, so a checkpoint refers to initial objects by their paths.
 
-The items of a long container get no records, but one fingerprint together. A *quick* comparison,
+The items of a long container get no records, but a fingerprint for each chunk. A *quick* comparison,
 as at the start of each epoch, omits weights and those fingerprints, and samples large values.
 """
 
@@ -71,7 +71,9 @@ class Record:
         value: The object; None if it is ignored, since a reference could keep an iterator open.
         fields: Its attributes or variables; None if they are not compared.
         items: A copy of its items, if it is a container.
-        summary: The fingerprint of a leaf, or of the contents of a long container's items.
+        summary: The fingerprint of a leaf.
+        chunks: The fingerprints of the contents of a long container's items.
+        touched: The keys of those items whose contents may have changed.
         sample: The fingerprint of some rows of a large leaf.
         weight: Its length times the lengths of the containers around it.
         length: The number of its items or elements, which may depend on the number of ranks.
@@ -80,7 +82,7 @@ class Record:
         is_given: Whether it is, or was reached through, an argument of `State`.
         is_leaf: Whether `summary` covers the whole object.
         changed: The keys that have changed at any time, since a value may return to its initial
-            state. None stands for the whole object, and `MISSING` for the contents of its items.
+            state. None stands for the whole object.
         is_unseen: Whether a quick comparison has missed its change.
     """
 
@@ -98,6 +100,8 @@ class Record:
     is_given: bool = False
     is_leaf: bool = False
     is_unseen: bool = False
+    chunks: list[bytes] = field(default_factory=list)
+    touched: dict[Any, None] = field(default_factory=dict)
     changed: set[Any] = field(default_factory=set)
 
     @property
@@ -111,6 +115,11 @@ class Record:
         if self.owner is None:
             return False
         return self.is_leaf or self.path[len(self.owner.path)] == "state"
+
+    @property
+    def members(self) -> list[Any]:
+        """Return the initial items without their keys."""
+        return list(self.items.values()) if type(self.items) is dict else self.items  # type: ignore[no-any-return]
 
     @cached_property
     def keyed(self) -> dict[Any, Any]:
@@ -196,8 +205,7 @@ class ScriptWalk:
         self._known = {*self.records, *limits.outer, *limits.closed, *self._ignored_ids}
         for record in self.records.values():
             if record.is_long and record.fields is not None:
-                record.summary, alive = self._digest_items(record)
-                self._alive.append(alive)
+                record.chunks = digests.digest_chunks(record.members, self._known, self._alive)
 
     def look_up(self, name: str) -> list[tuple[Any, Any, Any]]:
         """Return the holder, the key and the current value of each place with a dotted name."""
@@ -257,7 +265,7 @@ class ScriptWalk:
         ):
             record.value = None
             self._ignored_records.setdefault(id(value), record)
-            if not (parent.path or reach.is_code(value) or is_iterator(value)):
+            if not (parent.path or reach.is_code(value) or callable(value) or is_iterator(value)):
                 self.unchecked |= set() if reach.is_internal(type(value)) else {dotted(record.path)}
             return False
         record.is_given = id(value) in self._limits.given or parent.is_given
@@ -285,19 +293,14 @@ class ScriptWalk:
         if record.summary is None and not is_iterator(value):
             self.unchecked.add(dotted(record.path))
 
-    def _digest_items(self, record: Record) -> tuple[bytes, list[Any]]:
-        items = record.items.values() if type(record.items) is dict else record.items
-        return digests.digest_contents(items, self._known)
-
     @cached_property
     def _long_containers(self) -> dict[int, Record]:
         """Return the long container that each of their initial items belongs to."""
         by_item: dict[int, Record] = {}
         for record in self.records.values():
             if record.is_long and not is_a(record.value, (set, frozenset)):
-                items = record.items.values() if type(record.items) is dict else record.items
-                if not ATOMS.issuperset(map(type, items)):
-                    by_item |= dict.fromkeys(map(id, items), record)
+                if not ATOMS.issuperset(map(type, record.members)):
+                    by_item |= dict.fromkeys(map(id, record.members), record)
         return by_item
 
     def path_of(self, value: Any) -> Path | None:
@@ -354,12 +357,12 @@ class ScriptWalk:
         if (record := self.records.get(id(value))) is not None:
             record.changed.add(None)
             return record.is_leaf or record.fields is not None
-        while path and (record := self.records.get(id(self.find(path)))) is None:
-            path = path[:-1]
-        if record is None or not record.is_long:
-            return False
-        record.changed.add(MISSING)
-        return True
+        for end in range(len(path) - 1, 0, -1):
+            if (record := self.records.get(id(self.find(path[:end])))) is not None:
+                if record.is_long:
+                    record.touched[path[end]] = None
+                return record.is_long
+        return False
 
     def find_changes(self, *, is_quick: bool) -> list[Change]:
         """Return all that differs from the records, or has differed at an earlier call."""
@@ -412,20 +415,22 @@ class ScriptWalk:
                 record.changed.add(key)
                 yield Change("assign", (*record.path, key), child, record)
         for key in (before.keys() | record.changed) - now.keys() if record.path else ():
-            is_key = key not in (None, MISSING) and (items is not None or type(key) is not tuple)
+            is_key = key is not None and (items is not None or type(key) is not tuple)
             was_ignored = before.get(key) is MISSING or reach.is_ignored(before.get(key))
             if is_key and not (was_ignored or self.is_ignored(record, key)):
                 record.changed.add(key)
                 yield Change("delete", (*record.path, key), None, record)
 
     def _compare_contents(self, record: Record, is_quick: bool) -> Iterator[Change]:
-        """Yield updates of all initial items of a long container, if any of them has changed."""
-        is_due = not (is_quick or MISSING in record.changed)
-        if is_due and self._digest_items(record)[0] != record.summary:
-            record.changed.add(MISSING)
+        """Yield updates of the initial items of a long container whose chunks have changed."""
+        chunks = [] if is_quick else digests.digest_chunks(record.members, self._known, [])
+        if chunks and chunks != record.chunks:
             record.is_unseen = True
-        for key, item in record.keyed.items() if MISSING in record.changed else ():
-            yield from self._update_all(item, (*record.path, key), record)
+            for position, key in enumerate(record.keyed):
+                if chunks[position // digests.CHUNK] != record.chunks[position // digests.CHUNK]:
+                    record.touched[key] = None
+        for key in record.touched:
+            yield from self._update_all(record.keyed[key], (*record.path, key), record)
 
     def _compare_items(self, record: Record, is_quick: bool) -> dict[Any, Any] | None:
         """Note whether a container must be saved whole, or return its items to compare by key."""

@@ -15,7 +15,7 @@ from mpidl.errors import CheckpointError, ConfigError
 torch = pytest.importorskip("torch")
 
 from mpidl.torch import State  # noqa: E402
-from mpidl.torch.resume import digests  # noqa: E402
+from mpidl.torch.resume import digests, walk  # noqa: E402
 from mpidl.torch.resume.liveness import Need, find_need  # noqa: E402
 from tests.support.pytorch.restarts import Killed  # noqa: E402
 
@@ -100,12 +100,12 @@ CASES = {
         "head": "if epoch: np.random.shuffle(big)\nbatches = torch.tensor(big[:, :3]).float().split(3)",
     },
     "long list": {
-        "setup": "meters = [(Meter(), object()) for _ in range(1100)]; last = meters[-1][0]",
+        "setup": "meters = [(Meter(), object()) for _ in range(50)]; last = meters[-1][0]",
         "head": "random.shuffle(meters); batches = (X + meters[0][0].total).split(3)",
         "result": "[m is last for m, _ in meters]",
     },
     "items of a long list": {
-        "setup": "meters = [(Meter(), [0]) for _ in range(1100)]; some = meters[:1050]",
+        "setup": "meters = [(Meter(), [0]) for _ in range(50)]; some = meters[:45]",
         "batch": "meter, seen = random.choice(meters); meter.total += 1; seen.append(epoch)",
         "result": "meters, some",
     },
@@ -120,6 +120,12 @@ CASES = {
         "head": "meter = Meter(); meters.append(meter)",
         "batch": "meter.total += 1",
         "result": "meters",
+    },
+    "shared with a batch": {
+        "setup": "groups = []",
+        "head": "group = None",
+        "batch": "if group is None: group = []; groups.append(group)\ngroup.append(epoch)",
+        "result": "groups",
     },
     "tables": {
         "setup": TABLE,
@@ -205,6 +211,8 @@ def run_killed(folder, kill_at, **parts):
 def test_a_script_that_is_killed_twice_ends_like_an_uninterrupted_one(name, tmp_path, monkeypatch):
     pytest.importorskip({"tables": "pandas", "scipy": "scipy"}.get(name, "torch"))
     monkeypatch.setattr(digests, "LARGE", 4096)
+    monkeypatch.setattr(digests, "CHUNK", 4)
+    monkeypatch.setattr(walk, "LONG", 40)
     expected = run_script(tmp_path / "whole", **CASES[name])
     for kills in (7, 3), (5, random.Random(name).randint(6, 8)):
         for kill_at in kills:
@@ -230,7 +238,7 @@ def test_a_late_stop_saves_the_rest_and_the_restart_names_what_it_lacks(tmp_path
     gc.collect()
     assert run(["counter"]) == list(range(20))
     (line,) = [line for line in capfd.readouterr().err.splitlines() if "resuming" in line]
-    assert "after step 7; not restored: " in line and "counter" in line
+    assert "after step 8; not restored: " in line and "counter" in line
 
 
 @pytest.mark.parametrize("change", ["model.double()", "prune.identity(model[0], 'weight')"])
@@ -243,6 +251,11 @@ def test_the_log_names_the_attributes_that_it_has_not_compared(tmp_path, capfd):
     run_killed(tmp_path, 7, setup=WRAPPER)
     run_script(tmp_path, setup=WRAPPER)
     assert "match; optimizer.count not verified" in capfd.readouterr().err
+
+
+def test_an_iterator_that_each_epoch_renews_must_not_advance_within_it(tmp_path):
+    with pytest.raises(CheckpointError, match="changes others"):
+        run_script(tmp_path, setup="others = None", head="others = iter(X)", batch="next(others)")
 
 
 SHADOWED = 0
