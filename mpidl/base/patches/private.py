@@ -77,7 +77,7 @@ def keywords_of_hooked_call() -> Any:
     return sys._getframe(2).f_locals.get("kwargs")
 
 
-def tensor_hooks(tensor: Any) -> list[Any]:
+def list_gradient_hooks(tensor: Any) -> list[Any]:
     """Return the functions that are called with a tensor's gradient, or after its accumulation."""
     tables = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
     return [hook for table in tables if table for hook in table.values()]

@@ -20,7 +20,7 @@ from mpidl.base.usercode import generators
 from mpidl.base.usercode.inspection import attributes_of, container_base, is_a
 from mpidl.launch.verify.fingerprints import PendingDigest
 from mpidl.torch.resume import reach
-from mpidl.torch.resume.tables import is_table
+from mpidl.torch.resume.tables import is_pandas_table
 
 LARGE = 16 << 20  # bytes above which only commits read all of an array
 SAMPLE = 256  # the rows or items of a large value that are read between commits
@@ -32,7 +32,7 @@ def is_large(value: Any) -> bool:
     """Return whether a tensor, an array or a table has more than `LARGE` bytes."""
     if is_a(value, torch.Tensor) and not torch.nn.parameter.is_lazy(value):
         return bool(value.numel() * value.element_size() > LARGE)
-    return bool((is_a(value, np.ndarray) or is_table(value)) and value.size * 8 > LARGE)
+    return bool((is_a(value, np.ndarray) or is_pandas_table(value)) and value.size * 8 > LARGE)
 
 
 def fingerprint(value: Any, sources: Collection[int] = ()) -> object:
@@ -66,14 +66,14 @@ def sample_fingerprint(value: Any) -> object:
     if is_a(value, torch.Tensor) and (type(value) is not torch.Tensor or value.is_sparse):
         return None
     rows = slice(None, None, len(value) // SAMPLE + 1)
-    if is_table(value):
+    if is_pandas_table(value):
         return fingerprint(getattr(value, "iloc", value)[rows])
     return fingerprint(value[(rows, *(slice(None, None, n // 4 + 1) for n in value.shape[1:]))])
 
 
 def count_hooks(tensor: Any) -> int:
     """Return the number of gradient hooks that the script has added to a tensor."""
-    hooks = private.tensor_hooks(tensor)
+    hooks = private.list_gradient_hooks(tensor)
     return sum(not (reach.is_ignored(hook) or reach.is_library_closure(hook)) for hook in hooks)
 
 

@@ -44,7 +44,7 @@ from mpidl.base.usercode.inspection import (
 )
 from mpidl.torch.resume import digests, reach
 from mpidl.torch.resume.sharded import ShardedTensors
-from mpidl.torch.resume.tables import is_table, list_conversions
+from mpidl.torch.resume.tables import is_pandas_table, list_conversions
 from mpidl.torch.resume.walk import Path, ScriptWalk
 
 _NAMED = ("torch.nn.", "torch.optim.", "torch.distributions.", "torch.utils.data.", "torch.amp.")
@@ -175,7 +175,7 @@ class ValuePacker:
                 raise UnsavableError(f"a new {cls.__qualname__}")
         elif kind := next((key for key, it in self._conversions.items() if cls is it[0]), ""):
             node[::2] = kind, self._pack(self._conversions[kind][1](value))
-        elif is_table(value) and is_a(value, loaded("pandas", "Index")):
+        elif is_pandas_table(value) and is_a(value, loaded("pandas", "Index")):
             node[::2] = "Index", self._pack(self._conversions["Index"][1](value))
         elif is_iterator(value) and reach.is_leaf(value):
             raise UnsavableError("the position of an iterator")

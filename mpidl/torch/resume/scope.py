@@ -26,7 +26,7 @@ from mpidl.torch.resume.frames import FrameReference
 from mpidl.torch.resume.liveness import Need
 from mpidl.torch.resume.packing import UnsavableError, ValuePacker, ValueUnpacker
 from mpidl.torch.resume.sharded import ShardedTensors
-from mpidl.torch.resume.walk import Change, Path, ScriptWalk, WalkLimits, dotted
+from mpidl.torch.resume.walk import Path, ScriptChange, ScriptWalk, WalkLimits, dotted
 
 CHANGES = ": changes"  # follows the prefix in the name of an entry
 _RESTORE_ERRORS = (LookupError, RuntimeError, ValueError, TypeError, AttributeError)
@@ -152,7 +152,7 @@ class Scope:
                 packed.lost[dotted(record.path)] = "a new gradient hook"
         return packed
 
-    def _need_of(self, change: Change) -> Need:
+    def _need_of(self, change: ScriptChange) -> Need:
         holder = change.record
         if change.action == "assign" and not holder.path:
             return self._need(change.path[-1])
@@ -183,7 +183,7 @@ class Scope:
             if not saved.same_ranks and length != self.walk.initial_length(path):
                 saved.unfit.append(dotted(path))  # such as this rank's part of the samples
                 continue
-            with explain_failure(path):
+            with explain_restore(path):
                 self._apply(action, path, value, unpacker)
 
     def _apply(self, action: str, path: Path, packed: Any, unpacker: ValueUnpacker) -> None:
@@ -222,7 +222,7 @@ def is_named(path: Path, names: Collection[str]) -> bool:
 
 
 @contextmanager
-def explain_failure(path: Path) -> Iterator[None]:
+def explain_restore(path: Path) -> Iterator[None]:
     """Return a context that turns a failure to restore a value into a CheckpointError."""
     try:
         yield

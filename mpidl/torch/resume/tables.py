@@ -16,7 +16,7 @@ from mpidl.base.usercode.inspection import is_a, loaded
 Conversion = tuple[type, Callable[[Any], Any], Callable[[Any], Any]]  # a class, split and join
 
 
-def is_table(value: Any) -> bool:
+def is_pandas_table(value: Any) -> bool:
     """Return whether a value is a DataFrame, a Series or an Index of pandas."""
     return is_a(value, tuple(loaded("pandas", name) for name in ("DataFrame", "Series", "Index")))
 

@@ -17,7 +17,7 @@ from mpidl.adapter.snapshot.known import KnownCode
 from mpidl.base.accelerator.gpus import current_gpu
 from mpidl.base.usercode.inspection import ObjectView, is_a, is_function_or_class
 from mpidl.torch.resume.contents import LoopContents
-from mpidl.torch.resume.scope import SavedVariables, Scope, explain_failure, is_named, is_scalar
+from mpidl.torch.resume.scope import SavedVariables, Scope, explain_restore, is_named, is_scalar
 from mpidl.torch.resume.sharded import replace_items
 
 _WEIGHT = "tensor of a module"
@@ -55,7 +55,7 @@ def restore_version_5(
         if is_resized and not saved.same_ranks and action in ("update", "assign"):
             saved.unfit.append(name)
             continue
-        with explain_failure(path):
+        with explain_restore(path):
             value = find(change["source"]) if change["source"] else holder.get(key)
             if action in ("load", "copy") and value is not None:
                 value = copy.deepcopy(value) if action == "copy" else value

@@ -3,8 +3,8 @@
 The walk is breadth first, so each object gets its shortest path from a variable. A restarted script
 has a like object at that path, so a checkpoint refers to initial objects by their paths.
 
-The items of a long container get no records, but a fingerprint for each chunk. A *quick* comparison,
-as at the start of each epoch, omits weights and those fingerprints, and samples large values.
+The items of a long container get no records, but a fingerprint for each chunk. A *quick*
+comparison, as at the start of each epoch, omits weights and chunks, and samples large values.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def _is_same(first: Any, second: Any) -> bool:
 
 
 @dataclass(eq=False)
-class Record:
+class ObjectRecord:
     """An object as it was when the loop began.
 
     Attributes:
@@ -88,7 +88,7 @@ class Record:
 
     value: Any
     path: Path
-    parent: Record | None = None
+    parent: ObjectRecord | None = None
     fields: dict[Any, Any] | None = None
     items: Any = None
     summary: object = None
@@ -96,7 +96,7 @@ class Record:
     weight: int = 1
     length: int = 0
     hooks: int | None = None
-    owner: Record | None = None
+    owner: ObjectRecord | None = None
     is_given: bool = False
     is_leaf: bool = False
     is_unseen: bool = False
@@ -133,7 +133,7 @@ class Record:
 
 
 @dataclass(frozen=True)
-class Change:
+class ScriptChange:
     """A difference from the records.
 
     Attributes:
@@ -144,7 +144,7 @@ class Change:
     action: str
     path: Path
     value: Any
-    record: Record
+    record: ObjectRecord
 
 
 @dataclass(frozen=True)
@@ -188,8 +188,8 @@ class ScriptWalk:
     def __init__(self, view: Callable[[], dict[str, Any]], limits: WalkLimits) -> None:
         self._view = lambda: {name: it for name, it in view().items() if name not in limits.skipped}
         self._limits = limits
-        self.root = Record(None, ())
-        self.records: dict[int, Record] = {}
+        self.root = ObjectRecord(None, ())
+        self.records: dict[int, ObjectRecord] = {}
         self.unchecked: set[str] = set()
         self._alive: list[Any] = []
         self._ignored_places: set[tuple[int, Any]] = set()  # the id of a holder, and a key
@@ -198,7 +198,7 @@ class ScriptWalk:
             for holder, key, value in self.look_up(name):
                 self._ignored_places.add((id(holder), key))
                 self._ignored_ids |= set() if type(value) in ATOMS else {id(value)}
-        self._ignored_records: dict[int, Record] = {}
+        self._ignored_records: dict[int, ObjectRecord] = {}
         self._queue = deque([self.root])
         while self._queue:
             self._open(self._queue.popleft())
@@ -221,14 +221,14 @@ class ScriptWalk:
                     pending.append((value, children_of(value), rest.removeprefix(f"{word}.")))
         return places
 
-    def is_ignored(self, record: Record, key: Any) -> bool:
+    def is_ignored(self, record: ObjectRecord, key: Any) -> bool:
         """Return whether `ignore` names a field or an item."""
         names = self._limits.ignored
         is_variable = type(record.value) is FunctionType and key in names  # of a closure
         is_placed = (id(record.value), key) in self._ignored_places
         return bool(names) and (is_variable or is_placed or dotted((*record.path, key)) in names)
 
-    def _open(self, record: Record) -> None:
+    def _open(self, record: ObjectRecord) -> None:
         value, limits = record.value, self._limits
         is_saved = id(value) in limits.saved or (record.is_given and not limits.compares_given)
         if id(value) in limits.closed or (reach.is_constant(type(value)) and record.path):
@@ -253,11 +253,11 @@ class ScriptWalk:
                 fields[key] = MISSING
         record.fields = None if is_saved else fields
 
-    def _add(self, parent: Record, key: Any, value: Any) -> bool:
+    def _add(self, parent: ObjectRecord, key: Any, value: Any) -> bool:
         """Record a field or an item, and return False if it is ignored."""
         if type(value) in ATOMS or id(value) in self.records or id(value) in self._limits.outer:
             return True
-        record = Record(value, (*parent.path, key), parent, weight=parent.weight)
+        record = ObjectRecord(value, (*parent.path, key), parent, weight=parent.weight)
         if (
             reach.is_ignored(value)
             or id(value) in self._ignored_ids
@@ -282,7 +282,7 @@ class ScriptWalk:
         self._queue.append(record)
         return True
 
-    def _summarize(self, record: Record) -> None:
+    def _summarize(self, record: ObjectRecord) -> None:
         value = record.value
         record.is_leaf = True
         record.summary = digests.fingerprint(value, self._limits.sources)
@@ -294,13 +294,13 @@ class ScriptWalk:
             self.unchecked.add(dotted(record.path))
 
     @cached_property
-    def _long_containers(self) -> dict[int, Record]:
+    def _long_containers(self) -> dict[int, ObjectRecord]:
         """Return the long container that each of their initial items belongs to."""
-        by_item: dict[int, Record] = {}
+        by_item: dict[int, ObjectRecord] = {}
         for record in self.records.values():
-            if record.is_long and not is_a(record.value, (set, frozenset)):
-                if not ATOMS.issuperset(map(type, record.members)):
-                    by_item |= dict.fromkeys(map(id, record.members), record)
+            is_ordered = record.is_long and not is_a(record.value, (set, frozenset))
+            if is_ordered and not ATOMS.issuperset(map(type, record.members)):
+                by_item |= dict.fromkeys(map(id, record.members), record)
         return by_item
 
     def path_of(self, value: Any) -> Path | None:
@@ -314,7 +314,7 @@ class ScriptWalk:
         record = self._ignored_records.get(id(value))
         return record.path if record is not None and reach.is_ignored(value) else None
 
-    def _is_displaced(self, record: Record) -> bool:
+    def _is_displaced(self, record: ObjectRecord) -> bool:
         """Return whether `State` will have put a later object at the path of an initial one."""
         parent = record.parent
         if parent is None or not parent.is_given:
@@ -326,7 +326,7 @@ class ScriptWalk:
             return True
         return self._is_displaced(parent)
 
-    def _initial_child(self, record: Record | None, key: Any) -> Any:
+    def _initial_child(self, record: ObjectRecord | None, key: Any) -> Any:
         if record is None:
             return MISSING
         return (record.keyed if type(key) is tuple else record.fields or {}).get(key, MISSING)
@@ -338,7 +338,7 @@ class ScriptWalk:
             LookupError: The script has no such object.
         """
         value = None
-        record: Record | None = self.root
+        record: ObjectRecord | None = self.root
         for key in path:
             if (child := self._initial_child(record, key)) is MISSING:
                 child = (self._view() if record is self.root else children_of(value))[key]
@@ -347,7 +347,7 @@ class ScriptWalk:
 
     def initial_length(self, path: Path) -> int:
         """Return the `length` of the initial object at a path, or 0 if it has no record."""
-        record: Record | None = self.root
+        record: ObjectRecord | None = self.root
         for key in path:
             record = self.records.get(id(self._initial_child(record, key)))
         return 0 if record is None else record.length
@@ -364,9 +364,9 @@ class ScriptWalk:
                 return record.is_long
         return False
 
-    def find_changes(self, *, is_quick: bool) -> list[Change]:
+    def find_changes(self, *, is_quick: bool) -> list[ScriptChange]:
         """Return all that differs from the records, or has differed at an earlier call."""
-        changes: list[Change] = []
+        changes: list[ScriptChange] = []
         for record in (self.root, *self.records.values()):
             if record.fields is not None:
                 changes += self._compare_holder(record, is_quick)
@@ -378,14 +378,14 @@ class ScriptWalk:
         for record in leaves:
             is_weight = record.owner is not None and is_a(record.value, torch.Tensor)
             if record.changed or (is_weight and record.owner in trained):
-                changes.append(Change("update", record.path, record.value, record))
+                changes.append(ScriptChange("update", record.path, record.value, record))
         return [
             change
             for change in changes
             if not (is_quick and change.record.is_trained) and not self._is_displaced(change.record)
         ]
 
-    def _compare_leaf(self, record: Record, is_quick: bool) -> None:
+    def _compare_leaf(self, record: ObjectRecord, is_quick: bool) -> None:
         value = record.value
         if record.changed or record.summary is None:
             return
@@ -398,7 +398,7 @@ class ScriptWalk:
             record.changed.add(None)
             record.is_unseen = is_large
 
-    def _compare_holder(self, record: Record, is_quick: bool) -> Iterator[Change]:
+    def _compare_holder(self, record: ObjectRecord, is_quick: bool) -> Iterator[ScriptChange]:
         before = record.fields or {}
         now = reach.fields_of(record.value) if record.path else self._view()
         items = None if record.items is None else self._compare_items(record, is_quick)
@@ -406,22 +406,22 @@ class ScriptWalk:
             before = before | record.keyed
             now |= _keyed(items)
         if None in record.changed:
-            yield Change("update", record.path, record.value, record)
+            yield ScriptChange("update", record.path, record.value, record)
         if record.is_long:
             yield from self._compare_contents(record, is_quick)
         for key, child in now.items():
             is_changed = key in record.changed or not _is_same(child, before.get(key, MISSING))
             if is_changed and not (self.is_ignored(record, key) or reach.is_ignored(child)):
                 record.changed.add(key)
-                yield Change("assign", (*record.path, key), child, record)
+                yield ScriptChange("assign", (*record.path, key), child, record)
         for key in (before.keys() | record.changed) - now.keys() if record.path else ():
             is_key = key is not None and (items is not None or type(key) is not tuple)
             was_ignored = before.get(key) is MISSING or reach.is_ignored(before.get(key))
             if is_key and not (was_ignored or self.is_ignored(record, key)):
                 record.changed.add(key)
-                yield Change("delete", (*record.path, key), None, record)
+                yield ScriptChange("delete", (*record.path, key), None, record)
 
-    def _compare_contents(self, record: Record, is_quick: bool) -> Iterator[Change]:
+    def _compare_contents(self, record: ObjectRecord, is_quick: bool) -> Iterator[ScriptChange]:
         """Yield updates of the initial items of a long container whose chunks have changed."""
         chunks = [] if is_quick else digests.digest_chunks(record.members, self._known, [])
         if chunks and chunks != record.chunks:
@@ -432,7 +432,7 @@ class ScriptWalk:
         for key in record.touched:
             yield from self._update_all(record.keyed[key], (*record.path, key), record)
 
-    def _compare_items(self, record: Record, is_quick: bool) -> dict[Any, Any] | None:
+    def _compare_items(self, record: ObjectRecord, is_quick: bool) -> dict[Any, Any] | None:
         """Note whether a container must be saved whole, or return its items to compare by key."""
         value, before = record.value, record.items
         if None in record.changed:
@@ -456,7 +456,7 @@ class ScriptWalk:
             record.is_unseen = is_sampled
         return None
 
-    def _update_all(self, item: Any, path: Path, record: Record) -> Iterator[Change]:
+    def _update_all(self, item: Any, path: Path, record: ObjectRecord) -> Iterator[ScriptChange]:
         """Yield the updates that save an item of a long container, whose changes are unknown."""
         if id(item) in self._known or reach.is_constant(type(item)) or reach.is_code(item):
             return
@@ -464,4 +464,4 @@ class ScriptWalk:
             for key, member in _keyed(reach.items_in(item)).items():
                 yield from self._update_all(member, (*path, key), record)
         elif not (reach.is_ignored(item) or is_a(item, frozenset)):
-            yield Change("update", path, item, record)
+            yield ScriptChange("update", path, item, record)

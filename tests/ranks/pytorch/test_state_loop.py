@@ -45,7 +45,7 @@ def epochs(folder, tick, dataset=Augmented, *, within=True, start=0):
     """Accumulate gradients, step a scheduler before each epoch, and sum the loss of an epoch."""
     model, optimizer, loader = build(dataset())
     decay, run = schedulers.ExponentialLR(optimizer, 0.5), SimpleNamespace(means=[])
-    state = hvd.State(folder, model=model, optimizer=optimizer, decay=decay)
+    state = hvd.State(folder, model=model, optimizer=optimizer, decay=decay, ignore=["tick"])
     for epoch in state.loop(range(start, 3), variables=lambda: run.means, every_steps=1):
         if epoch:
             decay.step()
@@ -68,7 +68,7 @@ def steps(folder, tick):
     model, optimizer, loader = build(data.Subset(Augmented(), range(18)))  # even parts
     batches = (batch for _ in count() for batch in loader)
     x = next(batches)
-    state = hvd.State(folder, model=model, optimizer=optimizer, loader=loader)
+    state = hvd.State(folder, model=model, optimizer=optimizer, loader=loader, ignore=["tick"])
     for _ in state.loop(range(9), variables=lambda: x, every_steps=2):  # noqa: B023
         optimizer.zero_grad()
         model(x[:, -4:]).square().mean().backward()
@@ -114,7 +114,7 @@ def test_a_loop_resumes_exactly_after_signals_and_kills(name, shared_folder, res
 def test_a_commit_in_a_finally_block_skips_no_batch(event, error, shared_folder, restart):
     def script(folder, tick):
         model, optimizer, loader = build(Augmented())
-        state = hvd.State(folder, model=model, optimizer=optimizer)
+        state = hvd.State(folder, model=model, optimizer=optimizer, ignore=["tick"])
         try:
             for _ in state.loop(range(2), every_steps=1):
                 for x in state.iterate(loader):

@@ -97,7 +97,8 @@ CASES = {
     },
     "large and shuffled": {
         "setup": "big = np.random.rand(12, 400)",
-        "head": "if epoch: np.random.shuffle(big)\nbatches = torch.tensor(big[:, :3]).float().split(3)",
+        "head": "if epoch: np.random.shuffle(big)\n"
+        "batches = torch.tensor(big[:, :3]).float().split(3)",
     },
     "long list": {
         "setup": "meters = [(Meter(), object()) for _ in range(50)]; last = meters[-1][0]",
@@ -275,7 +276,7 @@ def test_a_global_that_a_local_hides_and_the_locals_of_a_generator_are_saved(tmp
 
     def run(number):
         monkeypatch.setitem(globals(), "SHADOWED", 0)
-        for SHADOWED in epochs(number):  # noqa: N806
+        for SHADOWED in epochs(number):
             last = SHADOWED, count()
         return last
 
