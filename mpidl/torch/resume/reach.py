@@ -16,6 +16,7 @@ from functools import cached_property, lru_cache, partial
 from pathlib import PurePath
 from types import (
     BuiltinFunctionType,
+    FrameType,
     FunctionType,
     MappingProxyType,
     MethodType,
@@ -78,13 +79,20 @@ _CONSTANTS = (
 )
 _CODE = (type, ModuleType, FunctionType, MethodType, partial, staticmethod, classmethod, property)
 _NATIVE = {object, SimpleNamespace, OrderedDict, defaultdict, dict, list, tuple, deque, set}
+_script_packages: set[str] = set()
 _HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8  # in `type.__flags__`
 
 
-@lru_cache(maxsize=4096)
+def note_script(frame: FrameType) -> None:
+    """Treat the package of a frame as the script's own code, even if it is installed."""
+    _script_packages.add(str(frame.f_globals.get("__name__")).partition(".")[0])
+
+
 def is_library(module: str) -> bool:
     """Return whether a module belongs to Python, to mpidl or to an installed package."""
     top = module.partition(".")[0]
+    if top in _script_packages:
+        return False
     file = str(vars(sys.modules.get(top, sys)).get("__file__"))
     return top in sys.stdlib_module_names or top == "mpidl" or "-packages" in file
 

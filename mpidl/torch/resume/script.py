@@ -155,6 +155,7 @@ class ScriptState:
 
     def find_generators(self, frame: FrameType, known: Generators) -> Generators:
         """Add the generators in a frame's variables, and return those that are new."""
+        reach.note_script(frame)
         roots = {
             f"{PREFIX}{name}": value
             for name, value in FrameReference(frame).view().items()

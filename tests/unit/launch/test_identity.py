@@ -266,7 +266,7 @@ def test_a_task_may_train_a_copy_and_the_record_is_not_the_newest_file(monkeypat
     identity.record_checkpoint(Path("out/1"), 1)
     assert max(Path("out").iterdir(), key=os.path.getmtime).name == "1"
     monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
-    identify("--lr=2")
+    identify("--lr=1")
     identity.check_identity(Path(shutil.copytree("out", "copy")), will_train=True)
 
 
