@@ -63,6 +63,8 @@ class Runner:
         self._monkeypatch.chdir(folder)
         self._code = ":".join(map(str, [*folder.glob("*.py"), *folder.rglob("code")]))
         self._monkeypatch.setenv("MPIDL_CODE", self._code)
+        # The arguments of a stored program select what it does with its checkpoints.
+        self._monkeypatch.setenv("MPIDL_RESUME", "1")
 
     def __call__(self, line, ranks=1, status=0):
         """Return the JSON result, with the messages as "log"."""
