@@ -381,7 +381,7 @@ def _keeping_groups(part: Any) -> Iterator[None]:
                 set_attribute(owner, name, _move_items(old, new))
 
 
-def _move_items(old: dict[Any, Any], new: dict[Any, Any]) -> dict[Any, Any]:
+def _move_items(old: dict[Any, Any], new: Any) -> dict[Any, Any]:
     if old is not new:
         old.clear()
         old.update(new)

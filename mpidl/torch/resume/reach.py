@@ -11,7 +11,7 @@ import enum
 import io
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cached_property, lru_cache, partial
 from pathlib import PurePath
 from types import (
@@ -80,6 +80,8 @@ _CONSTANTS = (
 _CODE = (type, ModuleType, FunctionType, MethodType, partial, staticmethod, classmethod, property)
 _NATIVE = {object, SimpleNamespace, OrderedDict, defaultdict, dict, list, tuple, deque, set}
 _script_packages: set[str] = set()
+_ClassTest = Callable[[type], bool]
+_by_class: Callable[[_ClassTest], _ClassTest] = lru_cache(maxsize=4096)
 _HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8  # in `type.__flags__`
 
 
@@ -106,7 +108,7 @@ def is_internal(cls: type) -> bool:
     return any(module.startswith("mpidl.") for module in _modules_of(cls))
 
 
-@lru_cache(maxsize=4096)
+@_by_class
 def is_ignored_class(cls: type) -> bool:
     """Return whether all instances of a class are ignored."""
     kept = Module, Optimizer, DataLoader, torch.Tensor, cached_property, FrameReference, *_CODE
@@ -134,7 +136,7 @@ def is_library_closure(value: Any) -> bool:
     return is_closure and is_library(str(value.__globals__.get("__name__")))
 
 
-@lru_cache(maxsize=4096)
+@_by_class
 def is_constant(cls: type) -> bool:
     """Return whether the instances of a class never change."""
     packages = {module.partition(".")[0] for module in _modules_of(cls)[:1]}
@@ -143,7 +145,7 @@ def is_constant(cls: type) -> bool:
     return not issubclass(cls, _CODE) and (is_plain or packages <= _CONSTANT_PACKAGES)
 
 
-@lru_cache(maxsize=4096)
+@_by_class
 def is_transparent(cls: type) -> bool:
     """Return whether attributes and items are all the state that the instances of a class have."""
     if str(cls.__module__).startswith("pandas") or is_constant(cls):

@@ -125,7 +125,9 @@ class Scope:
         """Return what has changed. See `ScriptWalk` and `ValuePacker` for the arguments."""
         find_place = self.inner.walk.path_of if self.inner else lambda value: None
         packed = PackedChanges(
-            ValuePacker(self._walks, find_place, copies=copies, outer=outer and outer.packer)
+            ValuePacker(
+                self._walks, find_place, copies=copies, outer=outer.packer if outer else None
+            )
         )
         packed.omitted |= self.walk.unchecked
         for change in self.walk.find_changes(is_quick=is_quick):

@@ -98,7 +98,7 @@ def _describe_saved(
     roots = {f"<{name}>": it for name, it in (values | parts).items() if not is_scalar(it)}
     closed = [it for it in closed if not is_scalar(it) or is_a(it, torch.Tensor)]
     ids = [set(map(id, objects)) for objects in (parts.values(), saved, closed, sources)]
-    return roots, WalkLimits((), *ids)
+    return roots, WalkLimits(given=ids[0], saved=ids[1], closed=ids[2], sources=ids[3])
 
 
 def _buffer_tables(module: Any) -> Iterable[Any]:

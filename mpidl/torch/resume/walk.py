@@ -186,7 +186,9 @@ class ScriptWalk:
     """
 
     def __init__(self, view: Callable[[], dict[str, Any]], limits: WalkLimits) -> None:
-        self._view = lambda: {name: it for name, it in view().items() if name not in limits.skipped}
+        self._view: Callable[[], dict[str, Any]] = lambda: {
+            name: it for name, it in view().items() if name not in limits.skipped
+        }
         self._limits = limits
         self.root = ObjectRecord(None, ())
         self.records: dict[int, ObjectRecord] = {}
