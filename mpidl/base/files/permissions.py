@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import stat
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +14,9 @@ from typing import NamedTuple
 from mpidl.errors import outage_code
 
 PRIVATE = 0o600
-_ACLS = "system.posix_acl_access", "system.posix_acl_default", "system.nfs4_acl"
+_ACLS = "system."  # each file system has its own names, such as system.gpfs_nfs4_acl
+_POSIX_ACLS = "system.posix_acl_"
+_UNREADABLE = errno.ENOTSUP, errno.ENOSYS, errno.EACCES, errno.EPERM, errno.ENODATA, errno.EINVAL
 _OTHER_ATTRIBUTES = "user.", "security.selinux"
 _STRIPES = "lustre.lov"  # of a folder: the layout of its new files
 
@@ -29,7 +32,8 @@ class Permissions(NamedTuple):
 def read_permissions(path: Path) -> Permissions:
     """Return the permissions of a file or folder, following symbolic links."""
     status = path.stat()
-    acls = {name: os.getxattr(path, name) for name in _list_attributes(path) if name in _ACLS}
+    names = [name for name in _list_attributes(path) if name.startswith(_ACLS)]
+    acls = {name: _read_attribute(path, name) for name in names}
     return Permissions(status.st_mode, status.st_gid, acls)
 
 
@@ -37,9 +41,19 @@ def _list_attributes(path: Path) -> list[str]:
     try:
         return os.listxattr(path) if hasattr(os, "listxattr") else []
     except OSError as error:
-        if error.errno not in (errno.ENOTSUP, errno.ENOSYS, errno.EACCES):
+        if error.errno not in _UNREADABLE:
             raise
         return []
+
+
+def _read_attribute(path: Path, name: str) -> bytes:
+    """Return an attribute, or b"" if it is listed but cannot be read, as NFS's audit ACL may be."""
+    try:
+        return os.getxattr(path, name)
+    except OSError as error:
+        if error.errno not in _UNREADABLE:
+            raise
+        return b""
 
 
 def create_private(path: Path) -> None:
@@ -70,8 +84,18 @@ def copy_permissions(old: Path, new: Path) -> None:
     mode = _copy_group_and_acls(new, wanted, present)
     if new.is_dir():
         mode |= stat.S_IRWXU  # a writer may go on after the rename
+    # A chmod may discard an NFSv4 ACL. The mode usually follows from the ACL, and then needs none.
+    fragile = {name: acl for name, acl in wanted.acls.items() if not name.startswith(_POSIX_ACLS)}
+    if fragile and read_permissions(new) == wanted._replace(mode=mode):
+        return
+    _change_mode(new, mode)
+    if fragile and not (mode == wanted.mode and _set_acls(new, fragile)):
+        _change_mode(new, mode & stat.S_IRWXU)
+
+
+def _change_mode(path: Path, mode: int) -> None:
     try:
-        new.chmod(stat.S_IMODE(mode))
+        path.chmod(stat.S_IMODE(mode))
     except OSError as error:
         if outage_code(error):  # otherwise the file system has no modes
             raise
@@ -90,16 +114,23 @@ def _copy_group_and_acls(path: Path, wanted: Permissions, present: Permissions) 
         if wanted.acls:
             return owner_only
         mode = owner_only | (mode & mode >> 3 & stat.S_IRWXO)  # the group's members become others
+    inherited = present.acls.keys() - wanted.acls.keys()
+    return mode if _set_acls(path, wanted.acls, inherited) else owner_only
+
+
+def _set_acls(path: Path, acls: dict[str, bytes], unwanted: Iterable[str] = ()) -> bool:
+    """Remove and set ACLs, and return whether the file has `acls` when they are read back."""
     try:
-        for name in present.acls.keys() - wanted.acls.keys():  # inherited from the parent
+        for name in unwanted:
             os.removexattr(path, name)
-        for name, value in wanted.acls.items():
-            os.setxattr(path, name, value)
+        for name, value in acls.items():
+            if value and read_permissions(path).acls.get(name) != value:
+                os.setxattr(path, name, value)
     except OSError as error:
         if outage_code(error):
             raise
-        return owner_only
-    return mode
+        return False
+    return acls.items() <= read_permissions(path).acls.items()
 
 
 def keep_permissions(old: Path, new: Path) -> None:

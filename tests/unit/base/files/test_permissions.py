@@ -68,9 +68,44 @@ def test_an_acl_is_kept_and_only_a_new_file_inherits_one(monkeypatch):
     assert mode("other") == 0o600
 
 
-def test_a_file_system_without_acls_is_no_error(monkeypatch):
+@pytest.mark.parametrize("name", ["system.nfs4_acl", "system.gpfs_nfs4_acl", "system.unknown"])
+@pytest.mark.parametrize("setting", ["works", "keeps the mode", "is ignored", "fails"])
+def test_an_acl_that_chmod_discards_is_kept_or_the_file_is_private(name, setting, monkeypatch):
+    FILE.touch(0o644)
+    acls = {FILE.stat().st_ino: {name: b"denies one user"}}
+    chmod, exposed = os.chmod, []
+
+    def acls_of(path):
+        return acls.setdefault(Path(path).stat().st_ino, {})
+
+    def set_acl(path, key, value):
+        if setting == "fails":
+            raise OSError(errno.ENOTSUP, "not supported")
+        if setting != "is ignored":
+            acls_of(path)[key] = value
+        if setting == "works":
+            chmod(path, 0o644)
+
+    def discard(path, bits, **options):
+        exposed.append(bits & 0o077)
+        acls_of(path).clear()
+        chmod(path, bits)
+
+    monkeypatch.setattr(os, "listxattr", lambda path: list(acls_of(path)))
+    monkeypatch.setattr(os, "getxattr", lambda path, key: acls_of(path)[key])
+    monkeypatch.setattr(os, "setxattr", set_acl)
+    monkeypatch.setattr(os, "chmod", discard)
+    write_file(FILE, b"new")
+    is_kept = setting in ("works", "keeps the mode")
+    expected = (0o644, {name: b"denies one user"}) if is_kept else (0o600, {})
+    assert (mode(FILE), acls_of(FILE)) == expected
+    assert any(exposed) == (setting == "keeps the mode")
+
+
+@pytest.mark.parametrize("code", [errno.ENOTSUP, errno.ENODATA, errno.EINVAL])
+def test_a_file_system_without_acls_is_no_error(code, monkeypatch):
     FILE.touch(0o640)
-    monkeypatch.setattr(os, "listxattr", failing(errno.ENOTSUP))
+    monkeypatch.setattr(os, "listxattr", failing(code))
     write_file(FILE, b"new")
     assert mode(FILE) == 0o640
 
