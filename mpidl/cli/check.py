@@ -87,9 +87,8 @@ class CheckCommand(Command, frozen=True):
             # The trials run on this machine and keep no logs, whatever torchrun's options say.
             unused = set(TORCHRUN) - {"--module", "--nproc-per-node"}
             options = [option for option in options if option.partition("=")[0] not in unused]
-            return [*options, rest[0] if "--module" in options else locate_script(rest[0])], rest[
-                1:
-            ]
+            script = rest[0] if "--module" in options else locate_script(rest[0])
+            return [*options, script], rest[2:] if rest[1:2] == ["--"] else rest[1:]
         return list(words), ()
 
     @classmethod

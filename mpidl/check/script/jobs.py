@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -293,6 +294,8 @@ class ScriptTrial:
             for record in read_new_records(records, offsets):
                 job.add(record)
                 progress = time.monotonic() if isinstance(record, ScriptStep) else progress
+            if job.select("unconfined"):
+                _warn_of_unconfined_writes()
             idle, halted = time.monotonic() - progress, len(job.select("halt"))
             if has_exited or job.select("blocked"):
                 return
@@ -306,11 +309,14 @@ class ScriptTrial:
             time.sleep(0.05)
 
     def _describe_failure(self, folder: Path, status: int) -> str:
+        output = (folder / "output").read_text(errors="replace")
         if (ending := read_ending(folder / "run")) and REDACTED not in ending.text:
             text = f"rank {ending.rank}: {ending.text}"
+            if "\nSystemExit" in text:  # the script has printed its reason before that report
+                printed = output.partition("mpidl: error")[0].rstrip("=\n").splitlines()
+                text = "\n".join([text, "the end of the script's output:", *printed[-20:]])
         else:
-            lines = (folder / "output").read_text(errors="replace").splitlines()
-            text = "\n".join([f"exit status {status}", *lines[-20:]])
+            text = "\n".join([f"exit status {status}", *output.splitlines()[-20:]])
         return text.replace(str(self._work), str(Path.cwd())).strip()
 
     def _find_checkpoints(self, job: JobRecords) -> None:
@@ -322,6 +328,15 @@ class ScriptTrial:
             is_named = any(fnmatch(name, pattern) for name in names for pattern in self._patterns)
             if event.step and (is_named if self._patterns else event.action == "write"):
                 job.checkpoints.setdefault(event.step, []).append(event.path)
+
+
+@cache
+def _warn_of_unconfined_writes() -> None:
+    logger.warning(
+        "the kernel's Landlock is not available, so native code and other programs in a trial can "
+        "change your real files\n  what to do: if the script writes that way, as with NetCDF or "
+        f"SQLite, stop the check, and put {PLACEHOLDER} into the paths of its outputs"
+    )
 
 
 def find_caches() -> list[str]:

@@ -62,6 +62,7 @@ class TrialPlan(msgspec.Struct, frozen=True):
         last_step: After this step, a rank waits to be killed.
         signal_step: After this step, a rank sends itself `signal`; 0 for never.
         seed: Seeds the global generators before the script does; 0 leaves them unseeded.
+        is_entered: Whether an ancestor of the process has applied Landlock, or tried to.
     """
 
     mirror: str
@@ -72,6 +73,7 @@ class TrialPlan(msgspec.Struct, frozen=True):
     signal: int = 0
     seed: int = 0
     random: RandomPlan = RandomPlan()
+    is_entered: bool = False
 
 
 class ValueDigest(msgspec.Struct, array_like=True, frozen=True):
@@ -163,11 +165,12 @@ class TrialEvent(msgspec.Struct, tag=True, frozen=True):
 
     Attributes:
         action: "read" or "write" a file that may be a checkpoint; "other write"; "load" a module's
-            state; "blocked" for a write outside the trial; "halt" at the last step.
+            state; "blocked" for a write outside the trial; "halt" at the last step;
+            "unconfined" if the kernel does not restrict the job's writes.
         place: The line of the script that caused a blocked write.
     """
 
-    action: Literal["read", "write", "other write", "load", "blocked", "halt"]
+    action: Literal["read", "write", "other write", "load", "blocked", "halt", "unconfined"]
     step: int
     pid: int
     path: str = ""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Any
+
+import msgspec
 
 from mpidl.base.environment import TRIAL
 from mpidl.base.files.confinement import confine_writes
@@ -17,9 +20,15 @@ from mpidl.launch.files.access import observe_native_files
 def enter_trial() -> None:
     """Guard this process's writes, and record its steps once it imports PyTorch."""
     plan = decode_json(TRIAL.value, TrialPlan)
-    # The guard explains a blocked write, but only the kernel sees those of native code.
-    confine_writes([plan.mirror, plan.records, *plan.writable, "/dev", "/proc"])
     guard = WriteGuard(plan)
+    # The guard explains a blocked write, but only the kernel sees those of native code. Only the
+    # launcher is confined, and the ranks inherit its domain: processes in separate domains cannot
+    # read each other's memory, as MPI does within a node.
+    if not plan.is_entered:
+        if not confine_writes([plan.mirror, plan.records, *plan.writable, "/dev", "/proc"]):
+            guard.note("unconfined")
+        entered = msgspec.structs.replace(plan, is_entered=True)
+        os.environ[TRIAL.name] = msgspec.json.encode(entered).decode()
     sys.addaudithook(guard.audit)
 
     def on_torch(torch: Any) -> None:

@@ -175,3 +175,9 @@ def test_script_without_a_step_is_an_error(check, source, term):
     Path("idle.py").write_text(source)
     status, message = check("--timeout", "2" if "sleep" in source else "60", "idle.py")
     assert status == 1 and term in message and message.count("error:") == 1
+
+
+def test_arguments_may_follow_two_dashes_and_an_exit_shows_its_reason(check, tmp_path):
+    Path("parses.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")
+    status, error = check("parses.py", "--", "--epochs", "2")
+    assert status and "unrecognized arguments: --epochs 2" in error

@@ -11,6 +11,7 @@ import re
 import signal
 import subprocess
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -284,3 +285,28 @@ def test_two_nodes_without_threads(stack: str, tmp_path: Path) -> None:
     parts = PARTS if stack == "openmpi4-tcp" else PARTS + WITH_WINDOWS
     job = run_on_stack(stack, tmp_path, parts, "funneled")
     assert job.err.count("MPIDL_THREAD_LEVEL=funneled") == 1
+
+
+# Its first broadcast is so large that MPI reads it from the other rank's memory.
+LOOP = """
+import torch, mpidl.torch
+torch.manual_seed(0)
+model = torch.nn.Linear(256, 256)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loader = torch.utils.data.DataLoader(torch.randn(32, 256), 8, shuffle=True)
+loader = mpidl.torch.use_all_ranks(model, optimizer, loader)
+for epoch in mpidl.torch.State("saved", model=model, optimizer=optimizer).loop(range(3)):
+    for x in loader:
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+def test_the_confined_ranks_of_a_check_exchange_large_messages(mpi: Mpi) -> None:
+    (project := mpi.run / "project").mkdir()
+    (project / "train.py").write_text(LOOP)
+    command = f"cd {project} && mpidl check --json --steps 12 train.py"
+    job = finish(mpi.start("sh", "-c", command))
+    assert job.status == 0, job.out + job.err

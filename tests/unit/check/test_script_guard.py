@@ -174,3 +174,21 @@ def test_restart_gets_the_newest_match_of_the_patterns(patterns, expected, tmp_p
         earlier.checkpoints.setdefault(step, []).append(f"step_{step}/{name}")
     monkeypatch.setattr(trial, "run", lambda *_, extra, random: JobRecords())
     assert trial.restart(earlier, "restarting", 1, 1).restart_args == f"--resume {expected}"
+
+
+@pytest.mark.parametrize("is_confined", [False, True])
+def test_only_the_first_process_is_confined_and_a_failure_is_recorded(tmp_path, is_confined):
+    plan = TrialPlan(str(tmp_path), str(tmp_path), [str(tmp_path)], 1)
+    enter = (
+        "from mpidl.check.script import startup; "
+        f"startup.confine_writes = lambda places: print('called') or {is_confined}; "
+        "startup.enter_trial()"
+    )
+    child = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {enter!r}], check=True)"
+    output = subprocess.check_output(
+        [sys.executable, "-c", f"{enter}; {child}"],
+        env=os.environ | {TRIAL.name: msgspec.json.encode(plan).decode()},
+    )
+    assert output.split() == [b"called"]
+    actions = [event.action for event in read_new_records(tmp_path, {})]
+    assert actions == ([] if is_confined else ["unconfined"])
