@@ -34,8 +34,8 @@ class TokenAccess(OpenAccess):
         if not hmac.compare_digest(presented.encode(errors="replace"), self._token):
             raise Unauthenticated(
                 "the request must have this server's token",
-                remedy="send 'Authorization: Bearer TOKEN'; the server has printed the token's "
-                "file, by default endpoint.token beside endpoint.json",
+                remedy="send the header 'authorization: Bearer TOKEN'; the server has printed the "
+                "token's file, by default endpoint.token beside endpoint.json",
             )
 
 

@@ -31,6 +31,7 @@ from mpidl.serving.endpoints.http_access import (
     check_host,
     check_origin,
     get_header,
+    is_anonymous_readiness,
 )
 from mpidl.serving.endpoints.json_body import check_json, format_response, parse_infer
 from mpidl.serving.endpoints.metrics import format_metrics
@@ -136,6 +137,8 @@ class Application:
             raise other_instance()
         if method == "GET" and parts[0] in ("", "ui"):  # the web page needs no authentication
             return _page(scope["path"])
+        if is_anonymous_readiness(access, scope, parts):
+            parts = ["v2", "health", "ready"]
         subject = authenticate_peer(access, scope, parts)
         CLIENT.set(str(subject or ""))
         if method == "GET" and parts[:2] == ["v1", "models"]:

@@ -147,6 +147,19 @@ def get_header(scope: dict[str, Any], name: bytes) -> bytes | None:
     return None
 
 
+def is_anonymous_readiness(access: AccessRules, scope: dict[str, Any], parts: list[str]) -> bool:
+    """Return whether a client lacks the required credentials, and asks if a model is ready.
+
+    Triton's client takes status 401 for "not ready", and would wait forever. It gets the server's
+    public readiness instead, which reveals no model, and the error with its next request.
+    """
+    match parts:
+        case ["v2", "models", _, "ready"] | ["v2", "models", _, "versions", _, "ready"]:
+            certificate = scope.get("state", {}).get(CERTIFICATE)
+            return not (access.is_open or certificate or get_header(scope, b"authorization"))
+    return False
+
+
 def authenticate_peer(
     access: AccessRules, scope: dict[str, Any], parts: list[str]
 ) -> Subject | None:

@@ -32,7 +32,13 @@ def test_another_account_is_refused(folder):
         files = [folder / "run" / f"endpoint.{suffix}" for suffix in ("token", "header")]
         assert [stat.S_IMODE(file.stat().st_mode) for file in files] == [0o600] * 2
         base = f"http://{server.http}"
-        for route in ("v2/health/live", "v2/health/ready", "ui/", "ui/app.js"):
+        for route in (
+            "v2/health/live",
+            "v2/health/ready",
+            "v2/models/run/ready",
+            "ui/",
+            "ui/app.js",
+        ):
             assert curl(f"{base}/{route}", **nobody) == "200"
         for route in ("v2", "v2/models/run", "metrics", "v1/models"):
             assert curl(f"{base}/{route}", **nobody) == "401"

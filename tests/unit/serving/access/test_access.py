@@ -260,7 +260,10 @@ def test_every_route_asks_for_its_right(
                 assert found == [200] * 4
                 return
             nobody, stranger, client, admin = found
-            assert nobody == 401 and admin not in (401, 403)
+            assert nobody == (200 if path.endswith("/ready") else 401)
+            if path.endswith("/ready"):  # the answer must not reveal which models exist
+                assert await ask(made, method, "/v2/models/unknown/ready", None, {}, []) == 200
+            assert admin not in (401, 403)
             assert (stranger == 403) == (right != "any")
             assert (client == 403) == (right in ("metrics", "load"))
         finally:
