@@ -29,6 +29,8 @@ from mpidl.torch.batches.resumable import (
 )
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import WeightedEpoch, batch_weights, local_range
+from mpidl.torch.gradients.endings import compare_after
+from mpidl.torch.gradients.replica import ReplicaExchange
 from mpidl.torch.losses.review import LossReview
 
 ENDLESS = 10**9  # samples of an epoch, whose indices would take 40 GB on each rank
@@ -189,6 +191,11 @@ class SharedLoader(ResumableLoader):
     def _index_batches(self) -> Callable[[], Any]:
         return self.batch_sampler.draw  # type: ignore[no-any-return]
 
+    def _follow_restores(self, slot: list[LoaderEpoch], batches: Iterator[Any]) -> Iterator[Any]:
+        owners = [getattr(callback, "__self__", None) for callback in self.epoch_callbacks]
+        exchanges = [owner for owner in owners if isinstance(owner, ReplicaExchange)]
+        return compare_after(super()._follow_restores(slot, batches), exchanges)
+
     def _deliver(self, epoch: LoaderEpoch, batches: Iterator[Any]) -> Iterator[Any]:
         split = WeightedEpoch(dist.rank(), dist.size(), is_weighted=bool(self.epoch_callbacks))
         try:
@@ -200,6 +207,8 @@ class SharedLoader(ResumableLoader):
                 else:
                     sizes = split.sizes = split.sizes or self.batch_sampler.sizes
                     samples = sizes[(epoch.batches - 1) % len(sizes)] if sizes else 0
+                if split.is_weighted:
+                    self.loss_review.begin_batch(is_first=not split.samples)
                 batch_weights.start_batch(split, samples, batch)
                 yield batch
         finally:

@@ -1,17 +1,25 @@
-"""Reseeds random number generators, so that ranks with the same seed draw different numbers."""
+"""Makes sure that ranks with the same seed draw different random numbers for their samples."""
 
 from __future__ import annotations
 
 import hashlib
 import random
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import DataLoader
 
 from mpidl import distributed as dist
 from mpidl.base.usercode import generators
+from mpidl.base.usercode.inspection import is_a
+from mpidl.errors import ConfigError
+from mpidl.torch.resume.frames import FrameView, script_frame
+
+_FEW_DRAWS = 8  # per step; fewer may select a branch or a size, however small the batch is
 
 
 def separate_generators() -> None:
@@ -41,6 +49,77 @@ class WorkerInit:
             self.original(worker)
         for name, digest in _digests().items():
             _reseed(name, digest, self.rank)
+
+
+class NoiseWatch:
+    """Finds the script's generator objects that draw a number for each sample of a batch.
+
+    They are not reseeded, because the ranks may need them to take the same branches.
+    """
+
+    def __init__(self) -> None:
+        self._by_path: generators.Generators = {}
+        self._states: dict[str, Any] = {}
+
+    def capture(self, *, searches: bool) -> None:
+        """Copy the states of the generators before a step, after looking for them if `searches`."""
+        if searches:
+            frame = script_frame()
+            variables = FrameView(frame, frame.f_globals)
+            # A step may read another loader, which seeds each sample or is equal on all ranks.
+            loaders = {name: it for name, it in variables.items() if is_a(it, DataLoader)}
+            parts = {name: [it.generator, it.sampler, it.dataset] for name, it in loaders.items()}
+            loading = generators.find(parts).values()
+            self._by_path = {
+                path: generator
+                for path, generator in generators.find(variables).items()
+                if generators.can_create(generator) and generator not in loading
+            }
+        self._states = generators.capture(self._by_path)
+
+    def list_drawn(self, samples: int) -> tuple[tuple[str, int], ...]:
+        """Return the path and first number of each generator that has drawn `samples` or more."""
+        drawn = []
+        for path, state in self._states.items():
+            earlier = _peek(state, max(samples, _FEW_DRAWS))
+            if earlier and _peek(generators.state_of(self._by_path[path]), 1)[0] not in earlier:
+                drawn.append((path, earlier[0]))
+        self._by_path.clear()
+        self._states.clear()
+        return tuple(drawn)
+
+
+def _peek(state: dict[str, Any], count: int) -> list[int]:
+    """Return the raw words from which a generator would compute its next `count` floats."""
+    generator = generators.create(state)
+    match state["kind"]:
+        case "torch":
+            floats = torch.rand(
+                count, generator=generator, dtype=torch.float32, device=generator.device
+            )
+            return list((floats * 2**24).long().tolist())
+        case "python":
+            return [generator.getrandbits(32) for _ in range(2 * count)]
+        case "numpy":
+            return list((generator.bit_generator.random_raw(count) % 2**32).tolist())
+        case "numpy-legacy":
+            return list(generator.randint(2**32, size=2 * count, dtype=np.uint32).tolist())
+    return []
+
+
+def reject_equal_noise(drawn: list[tuple[str, int]]) -> None:
+    """Raise if two ranks have an equal entry, given the joined results of `list_drawn`."""
+    for (path, _), ranks in Counter(drawn).items():
+        if ranks > 1:
+            raise ConfigError(
+                f"the generator {path} draws the same numbers on {ranks} ranks, so their samples "
+                "would get the same noise",
+                where="use_all_ranks",
+                remedy="add mpidl.torch.rank() to its seed, or use the global generators. If the "
+                "ranks must share these numbers, create the generator in each step, as in "
+                "default_rng(step)",
+                agreed=True,
+            )
 
 
 def _digests() -> dict[str, str]:

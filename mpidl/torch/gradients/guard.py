@@ -42,10 +42,14 @@ def start_comparison(group: Group, tensors: Mapping[str, Any], gpu: Any) -> Call
     return compare_later(group, _as_bytes(tensors, gpu).values())
 
 
+def take_checksums(tensors: Mapping[str, Any]) -> dict[str, int]:
+    """Return the checksum of each dense tensor, by name."""
+    return {name: tensor_checksum(array) for name, array in _as_bytes(tensors).items()}
+
+
 def differing_tensors(group: Group, tensors: Mapping[str, Any]) -> list[str]:
     """Return the names of the tensors that differ between ranks. Collective."""
-    local = {name: tensor_checksum(array) for name, array in _as_bytes(tensors).items()}
-    first, *others = objects.allgather(group.comm, local, dict[str, int])
+    first, *others = objects.allgather(group.comm, take_checksums(tensors), dict[str, int])
     return [name for name in first if any(other.get(name) != first[name] for other in others)]
 
 

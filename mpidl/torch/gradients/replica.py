@@ -160,6 +160,23 @@ class ReplicaExchange(BackwardExchange):
             "to let it differ; or reduce its update with mpidl.torch.allreduce",
         )
 
+    def check_after_epoch(self) -> None:
+        """Compare the replicas, and average the buffers that have begun to differ. Collective."""
+        self.broadcast_new()
+        averaged = len(self._averaged_buffers)
+        self.check_consistency()
+        if len(self._averaged_buffers) > averaged:
+            self._average_buffers()
+
+    def take_checksums(self) -> dict[str, int]:
+        """Return the checksums that must be equal on all ranks, by the tensor's name and step."""
+        tensors = self._replicated() if self.buffers else self._compared()
+        return {
+            f"{name} after {self._exchanges} gradient exchange(s)": checksum
+            for name, checksum in guard.take_checksums(tensors).items()
+            if name not in self.tracked.new
+        }
+
     def _shared_buffers(self) -> dict[str, Any]:
         """Return the buffers that must be identical on all ranks without help."""
         buffers = {} if self.buffers == "per_rank" else self.tracked.buffers()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Container, Iterable, Iterator
-from itertools import islice
+from itertools import islice, product
 from typing import NamedTuple
 
 import torch
@@ -28,6 +28,7 @@ _COLLECTIVES = ("_Differentiable", "_GatherBatch")  # their results are equal on
 _VIEWS = ("T", "Transpose", "Permute", "View", "ToCopy", "Expand", "Unsqueeze")
 _COMPARED_NODES = 64  # below a term
 _PROBES = 6  # elements of a term; some may have no gradient
+_CONSTANTS = ("self", "other", "weight", "pos_weight", "min", "max")  # names of saved arguments
 
 
 class Fingerprint(NamedTuple):
@@ -60,13 +61,18 @@ class TermProbe(NamedTuple):
     Attributes:
         pairs: For each matrix that may hold all pairs of samples, by its place in the graph, a
             checksum of its size and its targets. These have no gradient that would show coupling.
+        constants: For each tensor without a gradient that applies to all samples alike, by its
+            place in the graph, a checksum. It differs between the ranks for a batch statistic.
         has_local_norm: Whether the loss has a batch norm with the statistics of this rank.
+        noise: The result of `NoiseWatch.list_drawn`.
     """
 
     fingerprint: Fingerprint
     outputs: list[OutputProbe]
     pairs: dict[int, int]
+    constants: dict[str, int]
     has_local_norm: bool = False
+    noise: tuple[tuple[str, int], ...] = ()
 
 
 def _is_local(fingerprints: Iterable[Fingerprint]) -> bool:
@@ -88,6 +94,12 @@ def is_coupled(probes: list[TermProbe]) -> bool:
     return bool(local) and all(any(view.is_spread for view in views) for views in local)
 
 
+def has_batch_statistic(probes: list[TermProbe]) -> bool:
+    """Return whether a constant of a term differs between the ranks."""
+    constants = {item for probe in probes for item in probe.constants.items()}
+    return len(constants) > len(dict(constants))
+
+
 def probe_term(term: LossTerm, samples: int, batch: Container[int], like: Tensor) -> TermProbe:
     """Examine a term without changing any gradient.
 
@@ -98,7 +110,7 @@ def probe_term(term: LossTerm, samples: int, batch: Container[int], like: Tensor
     """
     fingerprint = _take_fingerprint(term.node, batch)
     if term.reduction not in ("mean", "sum") or not samples:
-        return TermProbe(fingerprint, [], {})
+        return TermProbe(fingerprint, [], {}, {})
     nodes, edges = _split_at_last_layers(term.node)
     spread = _find_spread(term.node, edges, samples, like) if samples > 1 else set()
     outputs = [
@@ -109,7 +121,8 @@ def probe_term(term: LossTerm, samples: int, batch: Container[int], like: Tensor
         )
         for index, edge in enumerate(edges)
     ]
-    return TermProbe(fingerprint, outputs, _hash_pairs(nodes, samples))
+    constants = _hash_constants(term, nodes, samples)
+    return TermProbe(fingerprint, outputs, _hash_pairs(nodes, samples), constants)
 
 
 def has_local_norm(roots: list[Node]) -> bool:
@@ -219,6 +232,26 @@ def _has_several_samples(gradient: Tensor | None, samples: int) -> bool:
         return False
     # Otherwise a sample has several rows, such as its tokens.
     return count(0) > 1 if is_first else count(0) == len(gradient)
+
+
+def _hash_constants(term: LossTerm, nodes: list[Node], samples: int) -> dict[str, int]:
+    """Return the checksums of the scalars and vectors that are broadcast over the samples."""
+    checksums = {}
+    for (place, node), name in product(enumerate(nodes), _CONSTANTS):
+        shape = private.output_shape(node, 0) if place else term.shape
+        if not shape or (shape[0] % samples and samples not in shape[:2]):
+            continue
+        value = private.saved_argument(node, name)
+        if type(value) is not Tensor or value.requires_grad or value.layout != torch.strided:
+            continue
+        if value.squeeze().dim() > 1 or {shape[0], samples} & set(value.shape):
+            continue
+        # A Python number that multiplies is rarely a statistic, and often the weight of mixup.
+        if private.is_python_number(value) and operation_of(node) != "Div":
+            continue
+        if node not in term.inner_factors:
+            checksums[f"{place} {node.name()} {name} {value.numel()}"] = _checksum(value)
+    return checksums
 
 
 def _hash_pairs(nodes: list[Node], samples: int) -> dict[int, int]:

@@ -22,10 +22,17 @@ from mpidl.distributed.groups import world
 from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
 from mpidl.errors import ConfigError
 from mpidl.sync.consistency import is_check_due
+from mpidl.torch.batches.noise import NoiseWatch, reject_equal_noise
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients.replica import find_hooked_parameters, run_hooks_afterwards
 from mpidl.torch.gradients.tracking import owner_of
-from mpidl.torch.losses.probe import TermProbe, has_local_norm, is_coupled, probe_term
+from mpidl.torch.losses.probe import (
+    TermProbe,
+    has_batch_statistic,
+    has_local_norm,
+    is_coupled,
+    probe_term,
+)
 from mpidl.torch.losses.scales import (
     LossDeclaration,
     RankTerm,
@@ -39,6 +46,8 @@ from mpidl.torch.losses.terms import LossTerm, find_terms
 
 _CALL = "backward"
 _REMEDY = "each backward pass must reach the same modules on all ranks"
+_STATISTIC_PASSES = 8  # in which constants are compared; two ranks may have equal counts by chance
+_noise = NoiseWatch()  # outside the loader, in which `State` would find the script's generators
 
 
 class LossReview:
@@ -54,6 +63,8 @@ class LossReview:
         self._is_synchronized = True
         self._scaler = TermScaler()
         self._passes = 0
+        self._probes = 0  # unlike the passes, also equal on ranks that have waited in `join`
+        self._probes_again = False
         self._differed = False  # then the next summaries are gathered without being compared first
         # Both have the signatures of a loss and of its term. A penalty also has a fixed shape.
         self._local_terms: set[tuple[int, str]] = set()
@@ -74,6 +85,12 @@ class LossReview:
         self._repeated = None
         if dist.size() > 1:
             _wrap_backward()
+
+    def begin_batch(self, *, is_first: bool) -> None:
+        """Note the states of the script's generators, until the first backward pass."""
+        is_probed = LossReview.current is self and self._scaler.declaration != "per_rank"
+        if is_probed and not self._passes and dist.size() > 1:
+            _noise.capture(searches=is_first)
 
     def prepare(self, losses: list[Tensor], hooks: ExitStack) -> None:
         """Scale the terms of the losses until `hooks` is closed. Collective."""
@@ -100,7 +117,11 @@ class LossReview:
         if self._penalties and is_check_due(self._passes) and (self._differed or not is_mean):
             self._penalties.clear()
             self._repeated = None
-        scales = self._agree(summary, partial(_probe_terms, terms, samples, losses[0]))
+        if self._probes_again:
+            self._local_terms.clear()
+            self._repeated = None
+        noise = _noise.list_drawn(samples) if self._passes == 1 else ()
+        scales = self._agree(summary, partial(_probe_terms, terms, summary, losses[0], noise))
         batch_weights.is_counted = all(term.reduction != "custom" for term in terms)
         by_node = {}
         for position, scale in scales.items():
@@ -153,10 +174,11 @@ class LossReview:
         others = [term for term in terms if not is_penalty(term)]
         if any((structures[t.rank], t.summary.signature) not in self._local_terms for t in others):
             probes = objects.allgather(world().group().comm, probe(), list[TermProbe])
-            self._examine(terms, probes, structures)
+            last_sample = max(loss.samples for loss in losses) - 1
+            self._examine(terms, probes, structures, max(last_sample, 1))
         local = [term for term in terms if losses[term.rank].weight and not is_penalty(term)]
         scales: list[dict[int, Scale]] = [{} for _ in losses]
-        for group in match_terms(losses, local):
+        for group in match_terms(losses, local, self._scaler):
             by_rank = self._scaler.scale(losses, group)
             for term in group:
                 scales[term.rank][term.position] = by_rank[term.rank]
@@ -167,7 +189,11 @@ class LossReview:
         return {key: s for key, s in scales[dist.rank()].items() if abs(s - 1).max() > 1e-14}
 
     def _examine(
-        self, terms: list[RankTerm], probes: list[list[TermProbe]], structures: list[int]
+        self,
+        terms: list[RankTerm],
+        probes: list[list[TermProbe]],
+        structures: list[int],
+        last_sample: int,
     ) -> None:
         """Record which terms are penalties, and raise if another one couples samples."""
         if self._is_synchronized and any(probe.has_local_norm for each in probes for probe in each):
@@ -179,6 +205,7 @@ class LossReview:
                 "module; or pass synchronized=False to use_all_ranks",
                 agreed=True,
             )
+        reject_equal_noise([item for each in probes for probe in each[:1] for item in probe.noise])
         prints = [{probe.fingerprint for probe in of_rank} for of_rank in probes]
         by_key: dict[tuple[str, int], list[TermProbe]] = {}
         seen: dict[tuple[int, str], int] = {}
@@ -194,16 +221,28 @@ class LossReview:
             by_key.setdefault((term.key, index), []).append(probe)
         if any(map(is_coupled, by_key.values())):
             raise coupling_error("the loss of one sample depends on other samples")
+        # In a loop over the samples, each term may have its own sample's constants.
+        whole = [each for (key, _), each in by_key.items() if (key, last_sample) not in by_key]
+        if any(map(has_batch_statistic, whole)):
+            raise coupling_error("it uses a statistic of the batch, such as a maximum or a count")
+        self._probes += 1
+        has_constants = any(probe.constants for each in whole for probe in each)
+        self._probes_again = has_constants and self._probes < _STATISTIC_PASSES
         self._local_terms |= local
 
 
-def _probe_terms(terms: list[LossTerm], samples: int, loss: Tensor) -> list[TermProbe]:
+def _probe_terms(
+    terms: list[LossTerm], summary: LossSummary, loss: Tensor, noise: tuple[tuple[str, int], ...]
+) -> list[TermProbe]:
+    for term, summarized in zip(terms, summary.terms, strict=True):
+        if summarized.kind == "sum":  # none of its factors is a count
+            term.inner_factors.clear()
     leaves = private.tree_leaves(batch_weights.batch)
     tensors = [leaf for leaf in leaves if type(leaf) is Tensor and leaf.layout == torch.strided]
     addresses = {tensor.untyped_storage().data_ptr() for tensor in tensors}
-    probes = [probe_term(term, samples, addresses, loss) for term in terms]
+    probes = [probe_term(term, summary.samples, addresses, loss) for term in terms]
     is_local = has_local_norm([term.node for term in terms])
-    return [probe._replace(has_local_norm=is_local) for probe in probes]
+    return [probe._replace(has_local_norm=is_local, noise=noise) for probe in probes]
 
 
 def _check_products(loss: LossSummary, scales: dict[int, Scale]) -> None:

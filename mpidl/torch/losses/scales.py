@@ -57,14 +57,16 @@ class RankTerm(NamedTuple):
     summary: TermSummary
 
 
-def match_terms(losses: Sequence[LossSummary], terms: list[RankTerm]) -> list[list[RankTerm]]:
+def match_terms(
+    losses: Sequence[LossSummary], terms: list[RankTerm], scaler: TermScaler
+) -> list[list[RankTerm]]:
     """Group the terms that are parts of the same term of the global batch's loss."""
     by_key: dict[str, dict[int, list[RankTerm]]] = defaultdict(lambda: defaultdict(list))
     for term in terms:
         by_key[term.summary.key][term.rank].append(term)
     groups = []
     for by_rank in by_key.values():
-        if (merged := _merge_loop(losses, list(by_rank.values()))) is not None:
+        if (merged := _merge_loop(losses, list(by_rank.values()), scaler)) is not None:
             groups.append(merged)
             continue
         for index in range(max(map(len, by_rank.values()))):
@@ -73,7 +75,7 @@ def match_terms(losses: Sequence[LossSummary], terms: list[RankTerm]) -> list[li
 
 
 def _merge_loop(
-    losses: Sequence[LossSummary], ranks: list[list[RankTerm]]
+    losses: Sequence[LossSummary], ranks: list[list[RankTerm]], scaler: TermScaler
 ) -> list[RankTerm] | None:
     """Return equal terms as one group if they come from a loop over samples or chunks."""
     terms = [term for parts in ranks for term in parts]
@@ -94,8 +96,9 @@ def _merge_loop(
     if is_varying and all(term.summary.is_summed for term in terms):
         is_uniform = all(len({term.summary.counts for term in parts}) == 1 for parts in ranks)
         return terms if is_uniform else None
-    if is_varying and is_per_sample and all(term.summary.factor == 1 for term in terms):
-        return [_redefine(term, kind="sum") for term in terms]
+    is_plain = is_varying and all(term.summary.factor == 1 for term in terms)
+    if is_per_sample and (is_plain or scaler.is_sum_over_samples(ranks[0])):
+        return [_redefine(term, kind="sum", counts=(1.0,)) for term in terms]
     return None
 
 
@@ -141,6 +144,28 @@ class TermScaler:
         pairs = zip(terms, shares, strict=True)
         return {rank: share * len(losses) / losses[rank].weight for rank, share in pairs}
 
+    def is_sum_over_samples(self, terms: list[RankTerm]) -> bool:
+        """Return whether a rank's means, whose number fits its samples, each belong to one sample.
+
+        Raises:
+            ConfigError: Only the user can know that.
+        """
+        first = terms[0].summary
+        kinds = {(term.summary.signature, term.summary.kind) for term in terms}
+        if kinds != {(first.signature, "mean")} or first.is_summed or len(terms) in first.divisors:
+            return False
+        if first.signature in self._sums or first.signature in self._means or len(terms) == 1:
+            return first.signature in self._sums
+        if self.declaration is None:
+            raise ConfigError(
+                f"the loss adds up {len(terms)} means, which may be one for each sample of a rank",
+                where="use_all_ranks",
+                remedy='pass loss="sum" to use_all_ranks if they come from a loop over the '
+                'samples, or loss="mean" if each is a mean over the batch',
+                agreed=True,
+            )
+        return self.declaration == "sum"
+
     def _count(self, terms: list[TermSummary], samples: list[int]) -> list[Scale] | None:
         """Return the ranks' denominators of a mean, or None for a sum, and remember which it is."""
         if terms[0].is_summed or terms[0].kind == "sum":
@@ -161,7 +186,7 @@ class TermScaler:
         factors = [term.factor for term in terms]
         if any(term.kind == "relative" for term in terms) and not _is_constant(factors):
             if self.declaration != "mean":
-                raise _factor_error("a mean is divided by a tensor that differs between the ranks")
+                raise _factor_error("a mean is scaled by a tensor that differs between the ranks")
             return False
         if not all(samples):
             return False
@@ -199,7 +224,7 @@ class TermScaler:
         is_sum = self.declaration == "sum" or any(term.signature in self._sums for term in terms)
         if kinds == {"mean"} and not (is_sum and terms[0].divisors):
             return _own_counts(terms)
-        if is_sum or kinds == {"sum"}:
+        if is_sum or kinds == {"sum"} or ("weighted" in kinds and _is_constant(factors)):
             return None
         raise _factor_error(f"a sum over the samples has the factor {factors[0]:.6g}")
 

@@ -9,10 +9,13 @@ from typing import Literal, NamedTuple
 from mpidl.torch.losses.terms import LossTerm, TermFactor, operation_of
 
 # * "mean": has a known denominator, also as a sum that is divided by a count.
-# * "relative": a mean that is divided by a tensor.
+# * "relative": a mean that is multiplied or divided by a tensor.
 # * "sum": a plain sum. "compensated" is a sum that the program multiplies by the number of ranks.
 # * "scaled": a sum with a factor that may or may not be a count.
-TermKind = Literal["mean", "relative", "sum", "compensated", "scaled", "custom", "other"]
+# * "weighted": a sum beside a plain sum, with factors that no count of the batch explains.
+TermKind = Literal[
+    "mean", "relative", "sum", "compensated", "scaled", "weighted", "custom", "other"
+]
 _SIGNATURE_DEPTH = 4
 
 
@@ -115,13 +118,21 @@ class TermReader:
             return term.reduction, (1.0,)
         divisors = [factor for factor in factors if factor.divides and factor.is_tensor]
         if not divisors:
-            return "mean", (term.count,)
+            is_relative = any(map(self._may_be_statistic, factors))
+            return "relative" if is_relative else "mean", (term.count,)
         counts = _multiply([(term.count,), *(factor.values for factor in divisors)])
         is_masked = len(divisors) == 1 and any(
             _is_close(weights.float().mean().item(), divisors[0].values[0])
             for weights in term.weights
         )
         return "mean" if is_masked else "relative", counts
+
+    def _may_be_statistic(self, factor: TermFactor) -> bool:
+        """Return whether a multiplier is a tensor, other than a loss scale or a weight of mixup."""
+        if not factor.is_tensor or _is_loss_scale(factor):
+            return False
+        others = [other.values[0] for term in self._terms for other in term.path.factors]
+        return not any(_is_close(factor.values[0] + other, 1) for other in (0, *others))
 
     def _classify_sum(self, term: LossTerm) -> tuple[TermKind, tuple[float, ...]]:
         factors = [factor for factor in term.path.factors if not _is_loss_scale(factor)]
@@ -143,7 +154,17 @@ class TermReader:
             self._is_plain_inner(factor) if factor.is_inner else factor.values == (1,)
             for factor in factors
         )
+        if not is_plain and self._is_weighted(factors):
+            return "weighted", counts
         return "sum" if is_plain else "scaled", counts
+
+    def _is_weighted(self, factors: list[TermFactor]) -> bool:
+        """Return whether the factors of a sum only balance it against a plain one, as in a VAE."""
+        sums = [term.path.factors for term in self._terms if term.reduction == "sum"]
+        has_plain = any(all(map(_is_loss_scale, other)) for other in sums)
+        divisors = [_divisor(f)[0] for f in factors if f.divides or f.values[0] < 0.5]
+        multiples = [TermFactor((d / max(self._samples, 1),), divides=True) for d in divisors]
+        return has_plain and not any(map(_is_integer, multiples))
 
     def _is_plain_inner(self, factor: TermFactor) -> bool:
         return not (factor.divides and factor.values[0] % max(self._samples, 1) == 0)

@@ -84,6 +84,7 @@ class LossTerm:
         is_partial: Whether the reduction keeps other axes.
         weights: The masks or weights that multiply the elements.
         total_weight: The sum of the targets' weights, for `cross_entropy` and `nll_loss`.
+        inner_factors: The nodes that scale the elements of a sum, perhaps by a count.
     """
 
     node: Node
@@ -94,6 +95,7 @@ class LossTerm:
     is_partial: bool = False
     weights: list[Tensor] = field(default_factory=list)
     total_weight: float | None = None
+    inner_factors: list[Node] = field(default_factory=list)
 
 
 @cache
@@ -284,6 +286,7 @@ def _read_weights(term: LossTerm) -> None:
             elif term.reduction == "sum":
                 factor = _read_factor(constant, operation, is_inner=True)
                 term.path = term.path._replace(factors=(*term.path.factors, factor))
+                term.inner_factors.append(node)
         elif operation == "Where":
             condition = saved_argument(node, "condition")
             is_first = node.next_functions[0][0] is not None

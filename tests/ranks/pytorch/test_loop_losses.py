@@ -1,9 +1,12 @@
 """A loss under `use_all_ranks` has the gradient of one process, or stops with an exact remedy."""
 
+import random
+
+import numpy as np
 import pytest
 
 import mpidl
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, NumericsError
 from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
@@ -175,6 +178,21 @@ SPELLINGS = {
     "builtin sum": (of_errors(lambda e, y: sum(e.sum(1)) / len(e)), "exact"),
     "assigned": (of_errors(assign_terms), "exact"),
     "relative sum": (of_errors(lambda e, y: e.sum() / y.square().sum()), "mean"),
+    "relative to peak": (lambda m, x, y: ((m(x) - y) / y.abs().max()).square().mean(), "stops"),
+    "peak as a number": (of_errors(lambda e, y: (e / y.abs().max().item()).mean()), "stops"),
+    "sum over peak": (of_errors(lambda e, y: (e / y.abs().max()).sum()), "stops"),
+    "column scales": (of_errors(lambda e, y: (e / y.std(0)).mean()), "stops"),
+    "clamped": (of_errors(lambda e, y: e.clamp(max=e.detach().quantile(0.8)).mean()), "stops"),
+    "constant scales": (of_errors(lambda e, y: (e / GRID[1, :2] * GRID[2, 2]).mean()), "exact"),
+    "peak of a sample": (of_errors(lambda e, y: (e / y.abs().amax(1, True)).mean()), "exact"),
+    "loop of relative errors": (
+        of_errors(
+            lambda e, y: sum((a / b.abs().max()).mean() for a, b in zip(e, y, strict=True)) / len(e)
+        ),
+        "exact",
+    ),
+    "vae": (of_errors(lambda e, y: e.sum() - 0.5 * torch.sum(1 - e.sqrt())), "exact"),
+    "beta vae": (of_errors(lambda e, y: e.sum() + 4 * (-0.5 * torch.sum(1 - e.sqrt()))), "exact"),
     "column roots": (of_errors(lambda e, y: e.mean(0).sqrt().mean()), "stops"),
     "reciprocal": (of_errors(lambda e, y: torch.ones(()) / e.mean()), "stops"),
     "product": (of_errors(lambda e, y: e.mean() * e.sqrt().mean()), "stops"),
@@ -230,6 +248,82 @@ def test_a_mean_times_the_length_is_a_sum():
     for sizes, options in ((24, 7, 6), {"loss": "sum"}), ((7, 24), {}):
         actual = train(loss, sizes, is_shared=True, **options)
         torch.testing.assert_close(actual, train(loss, sizes, is_shared=False))
+
+
+@pytest.mark.ranks(2, 3)
+def test_a_weight_from_the_batch_stops_even_if_the_first_parts_agree():
+    steps = []
+
+    def balanced(outputs, y):
+        steps.append(y)
+        weight = y.abs().max() if len(steps) > 2 else y.new_tensor(3.0)
+        return F.binary_cross_entropy_with_logits(outputs, (y > 0).double(), pos_weight=weight)
+
+    with raises(ConfigError, match="statistic"):
+        train(simple(balanced), (18,) * 4, is_shared=True)
+    assert len(steps) == 3
+    with raises(ConfigError, match="tensor that differs"):
+        train(simple(lambda o, y: F.mse_loss(o, y) * y.std()), (18,), is_shared=True)
+
+    def mixup(outputs, y):  # each rank may draw its own weight
+        share = torch.tensor(0.1 + 0.2 * hvd.rank(), dtype=y.dtype)
+        return share * F.mse_loss(outputs, y) + (1 - share) * F.mse_loss(outputs, y)
+
+    actual = train(simple(mixup), (18,), is_shared=True)
+    torch.testing.assert_close(actual, train(simple(mixup), (18,), is_shared=False))
+
+
+@pytest.mark.ranks(3)
+def test_as_many_means_as_samples_need_a_declaration_or_an_uneven_batch():
+    looped = simple(lambda o, y: sum(map(F.mse_loss, o, y)))
+    masked = simple(lambda o, y: sum((o - y)[y > -n - 1].square().mean() for n in range(5)))
+    for loss, declaration in (looped, "sum"), (masked, "mean"):
+        with raises(ConfigError, match=f'loss="{declaration}"'):
+            train(loss, (15,), is_shared=True)
+        for sizes, options in ((15, 7, 3), {"loss": declaration}), ((19, 15, 3), {}):
+            actual = train(loss, sizes, is_shared=True, **options)
+            torch.testing.assert_close(actual, train(loss, sizes, is_shared=False))
+
+
+GENERATORS = {
+    "numpy": (np.random.default_rng, lambda rng, n: rng.normal(size=n)),
+    "legacy": (np.random.RandomState, lambda rng, n: rng.normal(size=n)),
+    "python": (random.Random, lambda rng, n: [rng.random() for _ in range(n)]),
+    "torch": (
+        lambda seed: torch.Generator().manual_seed(seed),
+        lambda rng, n: torch.randn(n, generator=rng),
+    ),
+}
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("kind", GENERATORS)
+def test_equal_noise_stops_but_a_common_decision_does_not(kind):
+    create, draw = GENERATORS[kind]
+
+    def run(seed, count):
+        rng = create(seed)
+        loss = simple(lambda o, y: F.mse_loss(o + float(draw(rng, count)[0]), y))
+        return train(loss, (36, 36), is_shared=True)
+
+    with raises(ConfigError, match="same noise"):
+        run(0, 12)
+    assert len(run(0, 1)) == len(run(hvd.rank(), 12)) == 2
+
+
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize("name", ["weight", "centers"])
+def test_a_change_in_the_last_step_is_found_at_the_end_of_the_epoch(name):
+    module = nn.Linear(1, 1)
+    module.register_buffer("centers", torch.zeros(1, 1))
+    optimizer = torch.optim.SGD(module.parameters(), 0.01)
+    loader = DataLoader(torch.arange(30.0)[:, None], 6)
+    with raises(NumericsError, match=name):
+        for step, x in enumerate(hvd.use_all_ranks(module, optimizer, loader, quiet=False)):
+            module(x).mean().backward()
+            optimizer.step()
+            if step == 4:
+                getattr(module, name).data.copy_(x[:1])
 
 
 @pytest.mark.core
