@@ -42,6 +42,7 @@ from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import (
     UNDECODABLE,
+    CheckpointError,
     ConfigError,
     DataError,
 )
@@ -363,10 +364,19 @@ def _is_mask(field: Field) -> bool:
 
 
 def read_learned_spec(config: Config) -> InputSpec | None:
-    """Return the spec of the checkpoint `model.weights`, if there is one."""
+    """Return the spec of the checkpoint `model.weights`, if there is one.
+
+    If that file is gone, a checkpoint of the run itself has what the run has taken from it.
+    """
+    from mpidl.checkpoint import list_checkpoints
+
     path = Path(config.model.weights or "")
     if path.suffix != ".h5":
         return None
+    if not path.exists():  # a new run fails when it loads the weights
+        for checkpoint in list_checkpoints(Path(config.train.output) / "checkpoints"):
+            with suppress(CheckpointError):
+                return read_checkpoint_spec(checkpoint)
     return read_checkpoint_spec(path)
 
 

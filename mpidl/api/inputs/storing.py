@@ -9,12 +9,12 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
@@ -181,12 +181,14 @@ class SampleStorage:
         amend: Function that modifies each manifest before it is written.
         purpose: Extra text in the folder's hash, to distinguish variants of the same samples.
         weights: The checkpoint from which the run starts, whose training samples are not scored.
+        resumed: The section [data] of the run to resume, which has made that choice already.
     """
 
     folder: Path
     amend: Callable[[Manifest], Manifest] = lambda manifest: manifest
     purpose: str = ""
     weights: Path | None = None
+    resumed: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -290,6 +292,14 @@ def _drop_seen(
     """Return a held-out dataset without the samples that the model has seen. Collective."""
     if storage.weights is None:
         return stored
+    chosen = storage.resumed or {}
+    if Path(str(chosen.get(TRAIN))).parent.name == stored.parent.name:
+        paths = [Path(chosen.get(split) or "") for split in (VALIDATION, TEST)]  # roles may differ
+        if not (used := [path for path in paths if path.name == stored.name]):
+            return None
+        kept = storage.folder / used[0].parent.name / stored.name
+        if context.on_root(kept.is_dir, "comparing the splits", bool):
+            return kept
     from mpidl.assembly.history.splits import find_seen
 
     compare = partial(find_seen, storage.weights, stored)

@@ -376,3 +376,25 @@ def test_a_thread_trains_too() -> None:
     with ThreadPoolExecutor(1) as pool:
         run = pool.submit(mpidl.fit, X, NAMES, **FAST).result()
     assert len(run.metrics["epoch"]) == 2
+
+
+def test_a_resume_does_not_need_the_initial_weights() -> None:
+    x = np.random.default_rng(0).normal(size=(600, 3)).astype("float32")
+    y = x.sum(1)
+    model = {"name": "mlp", "hidden": [8]}
+    options = {"optim": {"name": "adam", "lr": 0.01}, "verbose": False}
+    mpidl.fit(x[:400], y[:400], model=model, epochs=1, output="first", **options)
+    weights = Path("first/checkpoints/best.h5")
+    options["model"] = model | {"weights": str(weights)}
+    later = x[200:], y[200:]  # some of its held-out samples were trained on, and are dropped
+    whole = mpidl.fit(*later, epochs=3, output="whole", **options)
+    mpidl.fit(*later, epochs=3, output="parts", train={"max_steps": 5}, **options)
+    mpidl.fit(5 * x, y, model=model, epochs=1, output="first", overwrite=True, verbose=False)
+    with pytest.raises(mpidl.MpidlError, match=r"model\.weights"):
+        mpidl.fit(*later, epochs=3, output="parts", resume=True, **options)
+    weights.unlink()
+    with pytest.raises(mpidl.MpidlError, match=r"best\.h5"):
+        mpidl.fit(*later, epochs=3, output="parts", overwrite=True, **options)
+    resumed = mpidl.fit(*later, epochs=3, output="parts", resume=True, **options)
+    np.testing.assert_array_equal(resumed.predict(x), whole.predict(x))
+    assert resumed.metrics["loss"][1:] == whole.metrics["loss"]
