@@ -71,7 +71,10 @@ def _rank_commands(settings: ScriptLaunch, ranks: range) -> list[list[str]]:
     mpirun = shutil.which("mpirun", path=path) or shutil.which("mpiexec", path=path)
     if mpirun is None or len(ranks) == 1 or len(settings.layout) > 1:
         return [replace(settings, rank=rank).rank_command() for rank in ranks]
-    placement = ["--bind-to", "none", "-host", f"localhost:{len(ranks)}", "-n", str(len(ranks))]
+    # Open MPI needs the number of slots, which Intel MPI would take for a part of the host's name.
+    is_intel = Path(mpirun).resolve().with_name("hydra_bstrap_proxy").exists()
+    host = "localhost" if is_intel else f"localhost:{len(ranks)}"
+    placement = ["--bind-to", "none", "-host", host, "-n", str(len(ranks))]
     return [[mpirun, *placement, *settings.rank_command()]]
 
 
