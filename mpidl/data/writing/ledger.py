@@ -224,28 +224,28 @@ class DatasetLedger:
         """Log how the samples of a resumed program relate to those that are stored.
 
         Raises:
-            DataError: The file that records how far the program has come is lost.
+            DataError: The dataset has samples, but no commit records how far the program has come.
         """
         state = self.state
+        if state.shards and not self.values:
+            count = sum(shard.samples for shard in state.shards)
+            cause = "no commit"
+            remedy = "to replace them, pass overwrite=True instead of append=True, and omit resume"
+            if self._has_lost_commit:
+                cause = "its last commit is lost"
+                remedy = f"restore {STATE}"
+            raise DataError(
+                f"has {count:,} sample(s), but {cause}, so a program that starts from the "
+                "beginning would replace them or store them again",
+                file=self.folder,
+                remedy=f"{remedy}. Otherwise, commit the values to continue from, once: "
+                "with ShardWriter(FOLDER, append=True) as writer: writer.commit(...)",
+            )
         kept = len(state.shards) if state.before_tail is None else state.before_tail[0]
         if tail := sum(shard.samples for shard in state.shards[kept:]):
             logger.notice(
                 f"the last {tail:,} sample(s) of {self.folder} have followed its last commit, so "
                 "the resumed program replaces them; a commit at the end of the block avoids this"
-            )
-        if kept and not self.values:
-            count = sum(shard.samples for shard in state.shards[:kept])
-            if self._has_lost_commit:
-                raise DataError(
-                    f"has {count:,} sample(s), but its last commit is lost, so a program that "
-                    "starts from the beginning would store them again",
-                    file=self.folder,
-                    remedy=f"restore {STATE}. Otherwise, commit the values to continue from, once: "
-                    "with ShardWriter(FOLDER, append=True) as writer: writer.commit(...)",
-                )
-            logger.warning(
-                f"{self.folder} has {count:,} sample(s) but no commit, so resume() returns "
-                "nothing, and new samples follow these"
             )
 
     def record(

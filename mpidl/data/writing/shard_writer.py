@@ -254,6 +254,9 @@ class ShardWriter:
         Args:
             all_ranks: Return a list with the values of each rank of that commit. This is needed if
                 they differed between ranks, and the number of ranks has changed.
+
+        Raises:
+            DataError: The dataset has samples, but no commit.
         """
         self._begin("resume")
         with self._context.fail_together("resuming"):

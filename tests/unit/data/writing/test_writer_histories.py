@@ -174,6 +174,10 @@ def test_drawn_jobs_leave_the_samples_of_a_list(seed, monkeypatch):
         *jobs.rng.choices(["append", "resume", "replace"], [2, 3, 1], k=3),
         "resume",
     ]:
+        if mode == "resume" and not jobs.values:  # the samples must stay as they are
+            with raises(DataError, match="overwrite=True"), ShardWriter(SET, append=True) as writer:
+                writer.resume()
+            mode = "append"
         jobs.draw(mode)
         on_ranks(jobs.size, jobs.run, seed)
         expected = jobs.expect()
@@ -426,3 +430,18 @@ def test_parts_keep_their_order_across_unpublished_commits(commits, monkeypatch)
     monkeypatch.setattr(spool, "SHARD_BYTES", 16)  # two samples
     on_ranks(2, run)
     assert read_dataset(SET)[0]["x"].tolist() == list(range(1, 14))
+
+
+@pytest.mark.parametrize("has_resumed", [False, True])
+def test_resume_keeps_the_samples_of_a_job_without_a_commit(has_resumed):
+    with ShardWriter(SET, append=True) as writer:
+        assert not (has_resumed and writer.resume())
+        writer.append(x=[1.0, 2.0])
+    with raises(DataError, match="no commit"), ShardWriter(SET, append=True) as writer:
+        writer.resume()
+    with ShardWriter(SET, append=True) as writer:
+        writer.commit(step=2)
+    with ShardWriter(SET, append=True) as writer:
+        assert writer.resume() == {"step": 2}
+        writer.append(x=[3.0])
+    assert read_dataset(SET)[0]["x"].tolist() == [1, 2, 3]
