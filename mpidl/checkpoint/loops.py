@@ -83,15 +83,23 @@ def keep_unrestored(folder: Path, step: int) -> None:
         set_aside_later(folder, folder, step - 1)
 
 
-def check_folder_identity(folder: Path, context: Context, *, will_train: bool) -> None:
+def check_folder_identity(
+    folder: Path, context: Context, *, will_train: bool, accepts: bool = False
+) -> None:
     """Compare this program with the one that has written to a folder. Collective.
 
+    Args:
+        accepts: Whether the program may have other arguments.
+
     Raises:
-        ConfigError: The program will train, and the folder belongs to another task of a sweep.
+        ConfigError: The program will train, and the folder belongs to another task of a sweep, or
+            to a command with other arguments.
     """
     from mpidl.launch.identity import check_identity
 
-    context.on_root(lambda: check_identity(folder, will_train=will_train), f"reading {folder}")
+    context.on_root(
+        lambda: check_identity(folder, will_train=will_train, accepts=accepts), f"reading {folder}"
+    )
 
 
 def require_permission(action: str, context: Context) -> None:

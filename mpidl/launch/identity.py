@@ -303,19 +303,19 @@ def require_same_task(before: RunCommand, now: RunCommand, place: Path) -> None:
         )
 
 
-def check_identity(folder: Path, *, will_train: bool) -> None:
+def check_identity(folder: Path, *, will_train: bool, accepts: bool = False) -> None:
     """Compare this process with the record of a checkpoint folder. Call it on one rank.
 
     Raises:
         ConfigError: The process will train, and the folder belongs to another task of a job array,
-            or to a command with other arguments.
+            or, unless it `accepts` that, to a command with other arguments.
     """
     before = read_run_record(folder / NAME).command
     now = _current_command()
     if will_train:
         require_same_task(before, now, folder)
         is_accepted = "1" in (RESUME.value, ACCEPT_RESTART.value) or (_launch and _launch.resume)
-        if not (is_accepted or is_same_command(before, now)):
+        if not (accepts or is_accepted or is_same_command(before, now)):
             resume = f"set {RESUME.name}=1" if _launch is None else _RESUME_OPTION
             start_over = "delete this folder or choose another"
             require_same_experiment(before, now, folder, start_over, resume)

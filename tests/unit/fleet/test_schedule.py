@@ -129,7 +129,7 @@ def test_a_resumed_loop_says_where_it_is(capfd, monkeypatch):
     run_program((0, 0), run)
     notes = [line.partition("run: ")[2] for line in capfd.readouterr().err.splitlines()]
     assert notes == ["resuming at step 2 of 4", "loaded step 4, so no step is left"]
-    assert checks.count({"will_train": True}) == 6
+    assert checks.count({"will_train": True, "accepts": False}) == 6
 
 
 def test_the_limits_of_the_arguments():

@@ -140,6 +140,7 @@ def test_a_plain_script_continues_other_arguments_only_on_request_or_in_a_restar
         identity.check_identity(Path("out"), will_train=True)
     assert "MPIDL_RESUME=1" in caught.value.remedy
     identity.check_identity(Path("out"), will_train=False)
+    identity.check_identity(Path("out"), will_train=True, accepts=True)
     for name in "MPIDL_RESUME", "SLURM_RESTART_COUNT":
         with monkeypatch.context() as patch:
             patch.setenv(name, "1")
