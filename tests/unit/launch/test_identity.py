@@ -130,6 +130,24 @@ def test_a_launched_loop_continues_other_arguments_only_with_resume():
     identity.check_identity(Path("out"), will_train=True)
 
 
+def test_a_plain_script_continues_other_arguments_only_on_request_or_in_a_restart(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    identify("--fold=0")
+    save(None, 1)
+    identity.record_checkpoint(Path("out/1"), 1)
+    identify("--fold=1")
+    with raises(ConfigError, match="--fold=0") as caught:
+        identity.check_identity(Path("out"), will_train=True)
+    assert "MPIDL_RESUME=1" in caught.value.remedy
+    identity.check_identity(Path("out"), will_train=False)
+    identity.check_identity(Path("out"), will_train=True, accepts=True)
+    for name in "MPIDL_RESUME", "SLURM_RESTART_COUNT":
+        with monkeypatch.context() as patch:
+            patch.setenv(name, "1")
+            identify("--fold=1")
+            identity.check_identity(Path("out"), will_train=True)
+
+
 @pytest.mark.parametrize(
     "line",
     [
@@ -249,7 +267,7 @@ def test_a_task_may_train_a_copy_and_the_record_is_not_the_newest_file(monkeypat
     identity.record_checkpoint(Path("out/1"), 1)
     assert max(Path("out").iterdir(), key=os.path.getmtime).name == "1"
     monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
-    identify("--lr=2")
+    identify("--lr=1")
     identity.check_identity(Path(shutil.copytree("out", "copy")), will_train=True)
 
 
