@@ -382,7 +382,7 @@ def test_only_periodic_commits_are_written_in_the_background(tmp_path, monkeypat
 
 
 def test_another_task_of_a_sweep_may_read_but_not_train(tmp_path, monkeypatch):
-    def check(folder, *, will_train):
+    def check(folder, *, will_train, accepts):
         if will_train:
             raise ConfigError("another task")
 
