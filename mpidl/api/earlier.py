@@ -17,7 +17,6 @@ from mpidl.api.saved import look_at
 from mpidl.api.settings import Tree, drop_checksums, merge_settings
 from mpidl.base.files.decoding import decode_tree
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
-from mpidl.checkpoint.retention import require_best
 from mpidl.checkpoint.settings import reject_hand_built
 from mpidl.comm.context import Context
 from mpidl.task import InputSpec
@@ -35,7 +34,6 @@ class Earlier:
             self._file = ckpt.find(path)
             with open_checkpoint(self._file) as checkpoint:
                 meta = read_meta(checkpoint, self._file)
-            require_best(path, self._file, meta)
             reject_hand_built(meta, self._file)
             self.spec = decode_tree(meta.inputs, InputSpec)
             self._settings = look_at(self._file).settings

@@ -161,8 +161,7 @@ def load_model(
         raise ConfigError(what, option="layers", remedy="write layers=[MyLayer]")
     with python_errors(single_rank=True):
         context = single_rank()
-        given = Path(expand_path(str(path), "path"))
-        file = ckpt.find(given)
+        file = ckpt.find(Path(expand_path(str(path), "path")))
         authorize = partial(current_operation().authorize_model, file, (file,))
         context.on_root(retrying(authorize), f"loading {file}")
-        return TrainedModel(open_run(given, file, context, backend, Replicated(layers)))
+        return TrainedModel(open_run(file, file, context, backend, Replicated(layers)))

@@ -18,13 +18,7 @@ from mpidl.base.files.outages import (
 from mpidl.base.log import logger, route_messages
 from mpidl.base.messages import MessageText, Option
 from mpidl.checkpoint.file.arrays import read_checkpoint
-from mpidl.checkpoint.file.format import (
-    BEST,
-    Checkpoint,
-    DamagedCheckpoint,
-    Meta,
-    UntrustedCheckpoint,
-)
+from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, UntrustedCheckpoint
 from mpidl.checkpoint.file.reader import frozen_files, read_best_score, read_step
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.errors import CheckpointError, outage_code
@@ -90,20 +84,6 @@ def find(path: Path) -> Path:
     )
 
 
-def require_best(name: Path | str, checkpoint: Path, meta: Meta) -> None:
-    """Raise CheckpointError if `find(name)` has returned `checkpoint` because best.h5 is lost.
-
-    All ranks that have the same arguments raise it.
-    """
-    if meta.best_score is not None and checkpoint.name not in (Path(name).name, BEST):
-        raise CheckpointError(
-            "is missing, perhaps after a purge of old files, so the run's best model is not known",
-            file=checkpoint.with_name(BEST),
-            remedy=f"restore that file, or name the newest checkpoint: {checkpoint}",
-            agreed=True,
-        )
-
-
 def warn_if_best_is_lost(checkpoint: Path, best_score: float | None) -> bool:
     """Log a warning if a run had a best.h5 that no longer exists, and return whether it had.
 
@@ -114,8 +94,8 @@ def warn_if_best_is_lost(checkpoint: Path, best_score: float | None) -> bool:
     with ignoring_outages():
         if best_score is not None and not best.exists():
             logger.warning(
-                f"{best} is missing, perhaps after a purge of old files: unless a better model "
-                "replaces it, commands need the name of a checkpoint instead of the run"
+                f"{best} is missing, perhaps after a purge of old files: the newest checkpoint is "
+                "used in its place, although it may not be the best"
             )
             return True
     return False

@@ -20,7 +20,6 @@ from mpidl.backend import Array, Ops, create_ops
 from mpidl.base.usercode.code import CAUSAL_LM
 from mpidl.base.usercode.construction import constructing
 from mpidl.checkpoint.file.format import AVERAGE
-from mpidl.checkpoint.retention import require_best
 from mpidl.checkpoint.snapshot.run_arrays import load_part
 from mpidl.collectives import broadcast, recv, send
 from mpidl.comm.context import Context
@@ -93,7 +92,6 @@ class DividedPredictor(Predictor):
     def __init__(self, path: Path, context: Context, backend: str, division: Division) -> None:
         file = context.on_root(lambda: ckpt.find(path), f"looking for {path}", Path)
         snapshot = ckpt.load_snapshot(file, context, DataAccess.of_site().file, PARAMETERS)
-        require_best(path, file, snapshot.meta)
         if snapshot.meta.config["train"].get("precision") == "float64":
             what = "model-parallel inference does not support float64"
             raise ConfigError(what, option="--parallel", remedy="omit --parallel", agreed=True)

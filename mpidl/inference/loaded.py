@@ -33,7 +33,7 @@ from mpidl.base.usercode.code import SHIPPED, is_code
 from mpidl.base.usercode.module_call import ModuleCall
 from mpidl.base.usercode.stored_models import StoredModels, using_stored
 from mpidl.checkpoint.file.format import compute_digest
-from mpidl.checkpoint.retention import require_best
+from mpidl.checkpoint.retention import warn_if_best_is_lost
 from mpidl.checkpoint.settings import compare_model_files, was_trained_with_template
 from mpidl.checkpoint.snapshot.pieces import Dataset
 from mpidl.collectives.backend import announce_gpus, create_ops_together
@@ -417,7 +417,8 @@ def open_run(
     """Load the checkpoint `file` of the model `name`, after it has been authorized. Collective."""
     with ckpt.open_weights(file, context, verify_signature, ema=ema) as saved:
         placement.check(saved)
-        require_best(name, file, saved.meta)
+        if context.is_root and file.name not in (Path(name).name, ckpt.BEST):
+            warn_if_best_is_lost(file, saved.meta.best_score)
         meta = with_stored_precision(saved.meta, saved.datasets)
         run = LoadedRun(saved.path, meta, context, backend, placement, options, code)
         run.loss_state = saved.state if is_code(run.config.loss.name) else None

@@ -111,12 +111,8 @@ def test_purges_are_noticed(capsys):
     train(Purge(), model=model, optim={"lr": 1e-30})
     assert capsys.readouterr().err.count("is missing") == 2
     assert read_checkpoint(folder / "step-00000008.h5") and newest()
-    last = str(max(folder.glob("step-*.h5")))
-    for command in ["evaluate", "run"], ["export", "run", "model.safetensors"]:
-        assert main(command) == 1 and last in capsys.readouterr().err
-    with pytest.raises(CheckpointError, match=r"best\.h5"):
-        mpidl.load_model("run")
-    assert main(["evaluate", last]) == 0
+    assert main(["evaluate", "run"]) == 0
+    assert "best.h5 is missing" in capsys.readouterr().err
     for path in folder.iterdir():
         path.unlink()
     train(epochs=1)
