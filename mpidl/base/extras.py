@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from mpidl.base.garbage import without_collection
 from mpidl.errors import PlatformError
 
 # A bare `pip` may belong to another environment, as when `make train` runs mpidl from .venv.
@@ -254,11 +255,6 @@ def freezing_imports(*, enabled: bool = True) -> Iterator[None]:
     if not enabled:
         yield
         return
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
+    with without_collection():
         yield
         gc.freeze()
-    finally:
-        if was_enabled:
-            gc.enable()

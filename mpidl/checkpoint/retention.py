@@ -19,7 +19,7 @@ from mpidl.base.log import logger, route_messages
 from mpidl.base.messages import MessageText, Option
 from mpidl.checkpoint.file.arrays import read_checkpoint
 from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, UntrustedCheckpoint
-from mpidl.checkpoint.file.reader import frozen_files, read_best_score, read_step
+from mpidl.checkpoint.file.reader import frozen_files, read_best_score, read_step, try_read_meta
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.errors import CheckpointError, outage_code
 from mpidl.storage import signature_path
@@ -62,6 +62,9 @@ def find(path: Path) -> Path:
     Args:
         path: A checkpoint, or a run directory, which resolves to best.h5 or else the newest
             checkpoint.
+
+    Raises:
+        CheckpointError: There is no checkpoint, or the run's best model is lost.
     """
     if path.is_file():
         return path
@@ -73,10 +76,16 @@ def find(path: Path) -> Path:
         if (name := f"{file.name.partition(PENDING)[0]}.h5")
         if (folder / ".." / name).exists() and not (folder / name).exists()
     ]
-    candidates = [folder / BEST, *committed, *list_checkpoints(folder)]
-    for candidate in candidates:
-        if candidate.is_file():
-            return candidate
+    if (folder / BEST).is_file():
+        return folder / BEST
+    for newest in filter(Path.is_file, [*committed, *list_checkpoints(folder)]):
+        if (meta := try_read_meta(newest)) and meta.has_better_model:
+            raise CheckpointError(
+                "is missing, perhaps after a purge of old files, and it had the run's best model",
+                file=folder / BEST,
+                remedy=f"restore that file, or name the newest checkpoint instead: {newest}",
+            )
+        return newest
     raise CheckpointError(
         f"no checkpoint found{'' if path.exists() else ': there is no such path'}",
         file=path,
@@ -94,8 +103,8 @@ def warn_if_best_is_lost(checkpoint: Path, best_score: float | None) -> bool:
     with ignoring_outages():
         if best_score is not None and not best.exists():
             logger.warning(
-                f"{best} is missing, perhaps after a purge of old files: the newest checkpoint is "
-                "used in its place, although it may not be the best"
+                f"{best} is missing, perhaps after a purge of old files: the newest checkpoint may "
+                "not be the best model"
             )
             return True
     return False

@@ -154,7 +154,7 @@ def check_divided(given: ModelOptions) -> ModelOptions:
 def _is_run(path: Path) -> bool:
     """Return whether a folder is a run, which has a config.json as a Hugging Face model does."""
     has_run = (path / "checkpoints").is_dir() or (path / "metrics.jsonl").is_file()
-    return has_run and not any(file.suffix in (".safetensors", ".bin") for file in path.iterdir())
+    return has_run and not [*path.glob("*.safetensors"), *path.glob("*model*.bin")]
 
 
 def is_pretrained(path: Path) -> bool:

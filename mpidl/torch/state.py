@@ -23,6 +23,7 @@ from mpidl.base.environment import ACCEPT_RESTART
 from mpidl.base.files.outages import (
     declare_job,
 )
+from mpidl.base.garbage import without_collection
 from mpidl.base.log import logger
 from mpidl.base.messages import list_names
 from mpidl.base.usercode import generators
@@ -289,6 +290,7 @@ class State:
             self._script.close_loop()
             self._writer.join()
 
+    @without_collection()
     def _open_loop(self, loop: ResumableLoop, source: object) -> None:
         callers = frames.script_frames()
         saved = self._values() | self._find_generators(callers[-1])
@@ -478,6 +480,7 @@ class State:
         spare = int(objects.largest(context.comm, has_infinity))
         return ckpt.checkpoint_path(self._folder, number), self._keep and self._keep + spare
 
+    @without_collection()  # its many containers would start collections that find nothing
     def _capture(self, number: int) -> Snapshot:
         """Return this rank's share of a checkpoint, as views of the live state. Collective."""
         context = self._context
@@ -560,6 +563,7 @@ class State:
         self._has_checkpoint = bool(exists)
         return self._has_checkpoint
 
+    @without_collection()
     def _load_newest(self) -> None:
         context = self._context
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import gc
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import cupy as cp
 
 from mpidl.base.accelerator.streams import using_stream
 from mpidl.base.environment import nccl_abort
+from mpidl.base.garbage import without_collection
 from mpidl.base.log import logger
 
 Work = Callable[[], None]
@@ -91,7 +91,9 @@ class Graphs:
         stream = self._stream
         _launch_streams[stream.ptr] = cp.cuda.get_current_stream().ptr
         try:
-            with using_stream(stream), cp.cuda.using_allocator(self._pool.malloc), _without_gc():
+            allocator = cp.cuda.using_allocator(self._pool.malloc)
+            # The garbage collector could free device memory, which would end the capture.
+            with using_stream(stream), allocator, without_collection():
                 stream.begin_capture()
                 try:
                     work()
@@ -113,15 +115,3 @@ class Graphs:
         if not self._live and not nccl_abort.is_set():
             with self._device:
                 self._pool.free_all_blocks()
-
-
-@contextmanager
-def _without_gc() -> Iterator[None]:
-    """Prevent the garbage collector from freeing device memory, which would end a capture."""
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()

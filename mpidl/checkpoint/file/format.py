@@ -145,6 +145,8 @@ class Meta(msgspec.Struct, frozen=True):
         parameters: Name -> (start in the flat buffer, shape).
         metrics: The results and the step of the latest evaluation.
         best_score: The best score so far (see `Evaluation.score`); None before the first.
+        has_better_model: Whether that score belongs to an earlier step, whose model is in best.h5.
+            False if that is unknown.
         parts: Checksums that cover all HDF5 datasets.
         ranks: Number of ranks that wrote the checkpoint.
         shared: Shapes of the shared arrays in the run state.
@@ -182,6 +184,7 @@ class Meta(msgspec.Struct, frozen=True):
     parameters: dict[str, tuple[int, list[int]]]
     metrics: dict[str, float]
     best_score: float | None
+    has_better_model: bool = False
     parts: tuple[PartChecksum, ...] = ()
     ranks: int = 0
     shared: dict[str, tuple[int, ...]] = {}

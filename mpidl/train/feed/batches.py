@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -18,6 +17,7 @@ from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.gc_control import COLLECTOR
+from mpidl.errors import MpidlError, is_memory_error
 from mpidl.step import passes_per_rank
 from mpidl.train.feed.resident import ResidentSamples, has_fixed_inputs
 from mpidl.train.step.engine import MicroBatch, StepBatch
@@ -94,10 +94,14 @@ class Feed:
         """Convert the cached samples once, if they are fixed and fit on all ranks. Collective."""
         resident = None
         is_plain = type(self) is Feed and self.augmented is None and self.inputs.rows is None
-        if is_plain and has_fixed_inputs(self.loader, self.inputs):
-            # The error of an invalid sample recurs in the step that streams it.
-            with suppress(Exception):
-                resident = ResidentSamples(self.loader, self.inputs, context.local_size)
+        with context.fail_together("preparing the training samples"):
+            try:
+                if is_plain and has_fixed_inputs(self.loader, self.inputs):
+                    resident = ResidentSamples(self.loader, self.inputs, context.local_size)
+            except Exception as error:
+                # The error of an invalid sample recurs in the step that streams it.
+                if not (isinstance(error, MpidlError) or is_memory_error(error)):
+                    raise
         if not largest(context.comm, resident is None):
             self.resident = resident
 

@@ -62,7 +62,6 @@ class ResidentSamples:
         self._loader = loader
         self._ops = ops = inputs.ops
         self._space = ops.workspace()
-        self._batches: dict[int, MicroBatch] = {}
         self._epoch = -1
         self._window: EpochWindow | None = None
         count = loader._cached_samples
@@ -98,9 +97,7 @@ class ResidentSamples:
     def gather(self, rows: Indices) -> MicroBatch:
         """Return the given rows, in buffers that are reused for the same number of rows."""
         count = len(rows)
-        if count not in self._batches:
-            self._batches[count] = self.get_buffers(f"of {count}", count)
-        buffers = self._batches[count]
+        buffers = self.get_buffers(f"of {count}", count)
         if self._ops.xp is np:
             inputs, targets = cast(Any, self.arrays)
             inputs.take(rows, 0, buffers[0], "clip")  # the default mode copies twice

@@ -553,6 +553,8 @@ class Saver:
             metrics |= {"stalled": position.stalled} if position.stalled else {}
         config = settings_to_store(self.config)
         external = self.model.parameters.external and self.files.frozen.external
+        is_evaluated = position.evaluated == position.step
+        score = position.last.score if position.last and is_evaluated else None
         return self.arrays.describe(
             config,
             position.step,
@@ -562,6 +564,7 @@ class Saver:
             inputs=msgspec.to_builtins(self.spec),
             metrics=metrics,
             best_score=position.best_score,
+            has_better_model=position.best_score not in (None, score),
             origins=self._origins,
             teacher=self.restorer.teacher,
             opened_files=self._opened_files,

@@ -98,6 +98,21 @@ def test_a_new_run_may_follow_only_a_failed_first_validation(monkeypatch):
         prepare_folder(Path("run"), overwrite=False)
 
 
+def test_a_worse_checkpoint_never_stands_in_for_a_lost_best_model(capsys):
+    train(optim={"lr": 3.0})
+    folder = Path("run/checkpoints")
+    assert read_checkpoint(folder / "best.h5").meta.step < newest().meta.step
+    (folder / "best.h5").unlink()
+    last = str(max(folder.glob("step-*.h5")))
+    for run in ("run", "run/checkpoints"):
+        for command in ["evaluate", run], ["export", run, "model.safetensors"]:
+            assert main(command) == 1 and last in capsys.readouterr().err
+    with pytest.raises(CheckpointError, match=r"best\.h5"):
+        mpidl.load_model("run")
+    assert main(["evaluate", last]) == 0
+    train(optim={"lr": 3.0}, epochs=6)  # the run itself still resumes
+
+
 def test_purges_are_noticed(capsys):
     folder = Path("run/checkpoints")
 
