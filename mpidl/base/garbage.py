@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def without_collection() -> Iterator[None]:
-    """Collect no reference cycles during a block, or during the calls of a decorated function."""
+    """Collect no reference cycles during a block."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

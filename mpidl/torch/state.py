@@ -290,7 +290,6 @@ class State:
             self._script.close_loop()
             self._writer.join()
 
-    @without_collection()
     def _open_loop(self, loop: ResumableLoop, source: object) -> None:
         callers = frames.script_frames()
         saved = self._values() | self._find_generators(callers[-1])
@@ -449,7 +448,8 @@ class State:
         self._script.watch_attributes(self, is_late=True)
         number = self._commits + 1 if step is None else step
         self._lock.before_save(self._folder, number, context)
-        with saving_with_fingerprint():
+        # The many new containers would start garbage collections that find nothing.
+        with saving_with_fingerprint(), without_collection():
             snapshot = self._capture(number)
         path, keep = self._choose_file(number)
         if is_incomplete := objects.largest(context.comm, bool(self._script.lost)):
@@ -480,7 +480,6 @@ class State:
         spare = int(objects.largest(context.comm, has_infinity))
         return ckpt.checkpoint_path(self._folder, number), self._keep and self._keep + spare
 
-    @without_collection()  # its many containers would start collections that find nothing
     def _capture(self, number: int) -> Snapshot:
         """Return this rank's share of a checkpoint, as views of the live state. Collective."""
         context = self._context
@@ -558,12 +557,12 @@ class State:
             self._find_generators(frames.script_frame())
             self._script.watch_attributes(self)
         if exists:
-            self._load_newest()
+            with without_collection():
+                self._load_newest()
         self._unsaved.advanced(self._generators())
         self._has_checkpoint = bool(exists)
         return self._has_checkpoint
 
-    @without_collection()
     def _load_newest(self) -> None:
         context = self._context
 
