@@ -36,6 +36,10 @@ LEARNED = (LINEAR, START)  # a tie with these baselines is no failure
 ROUNDING = 1e-6  # relative error of a few float32 operations
 MAX_OFFSET = 1000  # in standard deviations; targets with a larger one may be stored as float64
 ONLY_LINEAR = "the network did not help: the best model is its linear path alone (task.linear_path)"
+ONLY_START = (
+    "training did not help: the best model is still model.weights. Lower optim.lr, or train "
+    "longer; if the training data has a new kind of samples, the validation set needs some too"
+)
 R2_RESOLUTION = 1e-4  # the smallest relative error that follows from a stored R2
 MAX_LISTED = 8  # quantities in a line of text
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")

@@ -41,7 +41,9 @@ def describe_result(facts: RunFacts) -> str:
         )
         if relative := final.describe_relative_errors(is_complete=True):
             text += f"<p>{escape(f'{final.split} {relative}'.strip())}</p>"
-        if comparison.step == 0 and facts.settings.get("task.linear_path"):
+        if comparison.step == 0 and facts.settings.get("model.weights"):
+            text += "<p>The best checkpoint is the initial model (model.weights).</p>"
+        elif comparison.step == 0 and facts.settings.get("task.linear_path"):
             text += "<p>The best checkpoint is the linear model (task.linear_path).</p>"
     if comparison.reason:
         start = "Some baselines are missing" if comparison.baselines else "There is no baseline"

@@ -83,7 +83,7 @@ from mpidl.train.evaluator import Evaluator, prepare_model
 from mpidl.train.feed.batches import Feed
 from mpidl.train.feed.data_sets import DataSets, choose_verification
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
-from mpidl.train.micro_batches import choose_micro_batches, try_large_module
+from mpidl.train.micro_batches import choose_micro_batches, is_stored_instance, try_large_module
 from mpidl.train.observers.events import Observers
 from mpidl.train.optimization.build import (
     Rates,
@@ -152,12 +152,14 @@ class Parts:
         return self.feed.loader.steps
 
     @property
-    def starts_linear(self) -> bool:
-        """Whether the initial model is exactly the linear path, and competes for best.h5."""
+    def starts_fitted(self) -> bool:
+        """Whether the initial model competes for best.h5: trained weights, or the linear path."""
         config = self.plan.config
-        if is_code(config.model.name) or config.model.weights or self.evaluator is None:
+        if self.evaluator is None:
             return False
-        return bool(config.task.linear_path)
+        if weights := config.model.weights:
+            return not is_stored_instance(weights)
+        return bool(config.task.linear_path) and not is_code(config.model.name)
 
     @property
     def has_schedule(self) -> bool:

@@ -10,6 +10,7 @@ import numpy as np
 from msgspec.structs import fields
 
 from mpidl.assembly.history.ranges import (
+    MAX_NAMED,
     count_table_columns,
     list_table_fields,
     measure_ranges,
@@ -44,6 +45,7 @@ def check_pretrained_start(parts: Parts) -> None:
     if config.model.weights:
         check_run_of_weights(config)
         _require_same_transforms(config, parts.task.spec)
+        _require_suited_data(parts)
     if parts.task.spec.task != CUSTOM:
         require_pretrained_normalization(parts.task, parts.data.train.fields, config, parts.model)
 
@@ -89,6 +91,36 @@ def _require_same_transforms(config: Config, spec: InputSpec) -> None:
             "with the same settings and training data"
         )
         _reject_start(config, what, "model.weights", "set model.weights to the run's checkpoint")
+
+
+def _require_suited_data(parts: Parts) -> None:
+    """Reject training data that the inherited transforms or the validation set do not cover."""
+    config, task, training = parts.plan.config, parts.task, parts.data.train
+    weights = Path(config.model.weights or "")
+    # Whether a private run starts must not depend on its data.
+    is_readable = not (config.privacy.is_on or config.data.custom_splits)
+    if weights.suffix != SUFFIX or task.spec.task == CUSTOM or not is_readable:
+        return
+    from mpidl.assembly.transforms import inherited
+
+    misfits = [
+        *inherited.compare_logs(task, training),
+        *inherited.compare_table(task, training, config.data),
+    ]
+    if misfits:
+        what = f"the model's transforms do not suit this data: {'; '.join(misfits[:MAX_NAMED])}"
+        _reject_start(config, what, "model.weights", "start a new run without model.weights")
+    if parts.evaluator is None or (ranges := RANGES.read_beside(weights)) is None:
+        return
+    if new := list(inherited.compare_validation(task, training, parts.evaluator.reader, ranges)):
+        _reject_start(
+            config,
+            f"only the training data has {'; '.join(new[:MAX_NAMED])}, the range of model.weights, "
+            "so the best model could be one that has not learned these rows",
+            f"data.{config.data.selection_split}",
+            "hold out new rows too, with --split, and join both held-out sets, as in 'mpidl shard "
+            "OLD/test NEW/test --out BOTH'",
+        )
 
 
 def _reject_start(config: Config, what: str, setting: str, remedy: str) -> None:

@@ -43,7 +43,7 @@ from mpidl.errors import DataError, MpidlError
 from mpidl.options import full_names
 from mpidl.report.causes import LearningCurves, list_likely_causes
 from mpidl.report.chart import Pictures
-from mpidl.report.comparison import ONLY_LINEAR, BaselineComparison, choose_metric
+from mpidl.report.comparison import ONLY_LINEAR, ONLY_START, BaselineComparison, choose_metric
 from mpidl.report.diagnosis import WriteNextRun, diagnose_curves, write_train_options
 from mpidl.report.metrics import read_metrics
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
@@ -419,10 +419,10 @@ def log_verdict(
     """
     comparison = result.comparison
     is_stated = comparison is not None and comparison.final.is_linear_path
-    if parts.starts_linear and result.checkpoint and not (result.stopped or is_stated):
+    if parts.starts_fitted and result.checkpoint and not (result.stopped or is_stated):
         with suppress(MpidlError, OSError):  # a job may lack the key for its own checkpoints
             if find_best(Path(result.checkpoint), result.steps)[1] == 0:
-                logger.status(f"note: {ONLY_LINEAR}")
+                logger.status(f"note: {ONLY_START if config.model.weights else ONLY_LINEAR}")
     _note_missed_classes(result, parts.task)
     if comparison is None:
         return

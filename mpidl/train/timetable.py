@@ -142,9 +142,9 @@ class Timetable:
 
     @property
     def needs_initial_evaluation(self) -> bool:
-        """Whether the untrained model is a linear fit that has not been evaluated."""
+        """Whether the initial model competes for best.h5, and has not been evaluated."""
         position = self._run.position
-        return self._run.parts.starts_linear and position.step == 0 and position.evaluated < 0
+        return position.step == 0 and position.evaluated < 0 and self._run.parts.starts_fitted
 
     @property
     def needs_evaluation(self) -> bool:

@@ -37,7 +37,7 @@ MAX_NAMED = 8
 NOTHING_WIDE = "no input or target spreads over many decades; name those that should have it"
 
 
-def _list_channels(task: Task, manifest: Manifest) -> list[Channels]:
+def list_channels(task: Task, manifest: Manifest) -> list[Channels]:
     """Return the channels of all inputs and targets that are real numbers."""
     fields = [field for field in task.spec.features if not field.is_integer]
     if isinstance(task, Regression) and task.is_normalized:
@@ -52,7 +52,9 @@ def _list_channels(task: Task, manifest: Manifest) -> list[Channels]:
     return list(by_field.values())
 
 
-def _read_values(listed: Sequence[Channels], training: Reader | Mixture) -> dict[str, np.ndarray]:
+def read_channel_values(
+    listed: Sequence[Channels], training: Reader | Mixture
+) -> dict[str, np.ndarray]:
     """Return a sample of the known values of each variable."""
     if not listed:
         return {}
@@ -73,10 +75,10 @@ def _read_values(listed: Sequence[Channels], training: Reader | Mixture) -> dict
 
 def read_variables(task: Task, training: Reader | Mixture) -> dict[str, np.ndarray]:
     """Return a sample of the values of each variable that `data.log` can name."""
-    return _read_values(_list_channels(task, training.manifest), training)
+    return read_channel_values(list_channels(task, training.manifest), training)
 
 
-def _find_sign(values: np.ndarray) -> int:
+def find_sign(values: np.ndarray) -> int:
     return find_common_sign(values[abs(values) > find_round_off(values)])
 
 
@@ -90,7 +92,7 @@ def _find_wide(
     has_wide_target = any(decades[name] >= MANY_DECADES for name in targets)
     wide = []
     for name, count in decades.items():
-        follows_target = has_wide_target and name not in targets and _find_sign(values[name])
+        follows_target = has_wide_target and name not in targets and find_sign(values[name])
         if count >= (SOME_DECADES if follows_target else MANY_DECADES):
             wide.append(name)
     return wide
@@ -113,7 +115,7 @@ def _expand_request(listed: Sequence[Channels], request: Mapping[str, float]) ->
     return thresholds
 
 
-def _choose_threshold(values: Doubles) -> float:
+def choose_threshold(values: Doubles) -> float:
     """Return a power of ten, so that other samples or processors rarely change it."""
     sizes = abs(values[values != 0])
     if len(sizes) == len(values) and find_common_sign(values):
@@ -127,11 +129,11 @@ def _choose_threshold(values: Doubles) -> float:
 
 def _fit_variable(values: Doubles, threshold: float) -> tuple[float, int, float, float]:
     """Return the threshold, the sign, the mean and the standard deviation."""
-    threshold = threshold or _choose_threshold(values)
+    threshold = threshold or choose_threshold(values)
     z = LogScale((threshold,), (0,)).apply(values)
     return (
         threshold,
-        _find_sign(values),
+        find_sign(values),
         float(z.mean()),
         float(z.std()) if np.ptp(z) else 1.0,
     )
@@ -149,15 +151,15 @@ def fit_logs(
     Raises:
         ConfigError: A name is unknown.
     """
-    listed = _list_channels(task, training.manifest)
+    listed = list_channels(task, training.manifest)
     if request:
         thresholds = _expand_request(listed, request)
         listed = [each for each in listed if not thresholds.keys().isdisjoint(each.names)]
-        values = _read_values(listed, training)
+        values = read_channel_values(listed, training)
     else:
         stored = training.manifest.fields
         listed = [each for each in listed if np.dtype(stored[each.field.name].dtype).itemsize > 1]
-        values = _read_values(listed, training)
+        values = read_channel_values(listed, training)
         thresholds = dict.fromkeys(_find_wide(task, listed, values), 0.0)
     # One-hot columns and empty levels have no magnitudes that could give a threshold.
     flags = [n for n, given in thresholds.items() if not given and np.isin(values[n], (0, 1)).all()]
@@ -183,7 +185,7 @@ def fit_logs(
 def list_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> dict[str, str]:
     """Return the variables that `fit_logs` has chosen, each with a name that is no column's."""
     variables: dict[str, str] = {}
-    for channels in _list_channels(task, manifest):
+    for channels in list_channels(task, manifest):
         if fitted := logs.get(channels.field.name):
             for channel in np.flatnonzero(fitted.scale.is_log):
                 variables.setdefault(channels.names[channel], f"{channels.field.name}[{channel}]")
@@ -193,7 +195,7 @@ def list_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> 
 def name_logs(task: Task, manifest: Manifest, logs: Mapping[str, FittedLog]) -> str:
     """List the columns and fields that `fit_logs` has chosen, for a message."""
     names = []
-    for channels in _list_channels(task, manifest):
+    for channels in list_channels(task, manifest):
         if fitted := logs.get(channels.field.name):
             is_log = fitted.scale.is_log
             whole = name_variable(channels.field)
