@@ -331,10 +331,13 @@ def evaluate(
     """
     task, rows = inputs.task, inputs.rows
     through = through or task.through_samples(model)
+    is_coupled = loss.depends_on_split
     loss = task.loss_of_evaluation(loss)
     loss = loss if rows is None else rows.samples.divide_loss(loss)
     batch, efficient = choose_batch_limits(model, through, loss, context)
-    cut = partial(contiguous_batches, len(data), batch=batch, efficient=efficient)
+    cut = partial(
+        contiguous_batches, len(data), batch=batch, efficient=efficient, is_even=is_coupled
+    )
     sums = np.zeros(task.sums)
     lenient = not isinstance(loss, RegressionLoss) or loss.leaves_out
     samples: CheckedSamples = (

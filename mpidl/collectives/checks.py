@@ -47,7 +47,8 @@ def array(value: Any, what: str, name: str, *, writable: bool = True) -> None:
         raise CollectiveError(
             f"{what} needs an array, got {type(value).__name__}",
             where=name,
-            remedy="convert it with numpy.asarray(...)",
+            remedy="the call works in place, so keep the array: x = numpy.array(value); pass x, "
+            "and then read the result from x",
         )
     if value.dtype.num not in NUMBERS and value.dtype.char not in "FD":
         raise CollectiveError(

@@ -122,7 +122,8 @@ class DataConfig(Section, frozen=True):
             the whole dataset. "blocks" gives each rank random blocks of consecutive samples.
             "auto" follows the checkpoint of a resumed run; otherwise it is "uniform" for custom
             datasets and "blocks" for stored ones.
-        drop_last: Omit the last batch of each epoch if it is incomplete.
+        drop_last: Omit the last batch of each epoch if it is incomplete. By default, a shuffled run
+            does so only if its loss couples samples, and that batch is less than half full.
         window_bytes: Bytes of the dataset to hold in memory, summed over all ranks. A smaller
             dataset is read once and cached. A larger dataset is read in windows of several steps.
         read_bytes: Wanted size of each read from a large dataset. The windows grow beyond
@@ -190,7 +191,7 @@ class DataConfig(Section, frozen=True):
     code: dict[str, str] = field(default_factory=dict)
     read_bytes: Annotated[int, Meta(ge=0)] | None = None
     order: Literal["auto", "uniform", "blocks", "lanes"] = "auto"
-    drop_last: bool = False
+    drop_last: bool | None = None
     start_method: Literal["fork", "spawn"] = "fork"
     generated: tuple[Split, ...] | None = None
     legacy_seeds: bool | None = None

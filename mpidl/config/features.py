@@ -115,6 +115,7 @@ class RunFeatures:
         if "name" in changed:  # its options differ from the defaults of another optimizer
             changed = [key for key in changed if key in OptimConfig.keys()]
         changed = [key for key in changed if key not in OptimConfig.FOR_ANY_OPTIMIZER]
+        changed = [key for key in changed if key not in ("automatic", *(optim.automatic or ()))]
         momentum = optim.chosen.momentum_option
         return {
             "plateau": optim.schedule == "plateau",
@@ -140,7 +141,7 @@ class RunFeatures:
             "no_validation": not data.held_out,
             "drawn_samples": bool(list_changed("weights", "balance", "epoch_samples")),
             "mpio": data.driver.startswith("mpio") and "train" not in data.custom_splits,
-            "drop_last": data.drop_last,
+            "drop_last": bool(data.drop_last),
             "input_settings": list_changed("mean", "std", "normalize", "layout", "channels"),
             "collation": list_changed("collate", "ragged")
             if data.collate

@@ -31,6 +31,7 @@ from mpidl.data.loading.loader import batch_listeners
 from mpidl.errors import ConfigError, NumericsError
 from mpidl.fleet import ranks
 from mpidl.fleet.gradients import BackwardPasses, StepUnlessIdle
+from mpidl.fleet.nonfinite import LossWatch
 from mpidl.fleet.safeguards import LoopSafeguards
 from mpidl.fleet.saving import PASSES, STEPS, LoopCheckpoints, configure_loop, name_optimizer
 from mpidl.fleet.stopping import stops
@@ -135,6 +136,7 @@ class LoopNetwork:
         micro_batches: int,
         seed: int,
         clip_norm: float,
+        skip_nonfinite: int,
     ) -> None:
         model = describer.model
         model.ops._use_device()
@@ -182,6 +184,7 @@ class LoopNetwork:
         with self._resources.collect():
             self._shared = SharedState(model, self.context, seed, self.strategy)
         self.passes.connect_batch_norm(self._shared.group)
+        self._losses = LossWatch(model, self.strategy, skip_nonfinite)
         self.begin(0)
         for array in (values, model.parameters.state):
             broadcast(array, comm=self.strategy.group, name="parameters")
@@ -268,6 +271,8 @@ class LoopNetwork:
         self.step = step
         self._shared.begin(step, self.passes.done, self.passes.count)
         self.model.runtime._count_passes()
+        if not self.passes.done:
+            self._losses.begin_step()
 
     def update(self, local: StepScalars, lr: float) -> StepScalars:
         """Take a step; see `DistributedOptimizer.step`."""
@@ -275,6 +280,7 @@ class LoopNetwork:
             self.checkpoints.lock.before_step()
         self._state_arithmetic()
         self.safeguards.before_step(lr)
+        self._losses.check_local(local, self.step)
         if self._is_new:
             self._require_count()
             self._is_new = False
@@ -295,6 +301,7 @@ class LoopNetwork:
             position.has_stepped = True
             position.has_save_request |= bool(sums.due)
         self._dynamic.end_step()
+        self._losses.check_sums(sums, local, self.step)
         self._updates += 1
         if self._updates == EARLY_STEP:
             self._guard.check(self.step + 1)

@@ -91,6 +91,8 @@ class DistributedOptimizer:
         normalization: The fields and their scaling, which `save` stores. The loop applies it.
         others: The distributed optimizers of further networks by name, such as {"decoder": second}.
             This optimizer saves, resumes and synchronizes them together with its own model.
+        skip_nonfinite: The number of steps that may be skipped because their loss is not finite.
+            One more is an error.
 
     Raises:
         ConfigError: On all ranks, if `init` has not been called, or if the strategy does not
@@ -125,13 +127,16 @@ class DistributedOptimizer:
         clip_norm: float = 0.0,
         normalization: Normalization | None = None,
         others: Mapping[str, DistributedOptimizer] | None = None,
+        skip_nonfinite: int = 0,
     ) -> None:
         reject_pytorch(optimizer, model)
         self.context = ranks.members()
         with self.context.fail_together("checking the other networks"):
             networks = {} if others is None else _select_networks(others, model)
         describer = ModelDescriber(model, loss, normalization)
-        network = LoopNetwork(optimizer, describer, epoch_steps, micro_batches, seed, clip_norm)
+        network = LoopNetwork(
+            optimizer, describer, epoch_steps, micro_batches, seed, clip_norm, skip_nonfinite
+        )
         if not networks:  # which have had the same notes
             network.log_advice()
         self.model = model
@@ -234,6 +239,7 @@ class DistributedOptimizer:
         Raises:
             ConfigError: Fewer backward passes have run than `micro_batches` requires, `lr` is
                 negative, or the strategy needs a loop over `iterate_steps`.
+            NumericsError: `loss` is not finite; on all ranks, if the strategy sums it in each step.
         """
         self._loop_network.require_open()
         lr, count, loss, correct = map(as_number, (lr, count, loss, correct))
@@ -391,6 +397,7 @@ def distributed_optimizer(
     clip_norm: float = 0.0,
     normalization: Normalization | None = None,
     others: Mapping[str, DistributedOptimizer] | None = None,
+    skip_nonfinite: int = 0,
 ) -> DistributedOptimizer: ...
 
 
@@ -412,6 +419,7 @@ def distributed_optimizer(
     clip_norm: float = 0.0,
     normalization: Normalization | None = None,
     others: Mapping[str, DistributedOptimizer] | None = None,
+    skip_nonfinite: int = 0,
 ) -> DistributedOptimizer | PaddleOptimizer:
     """Return a `DistributedOptimizer` with the default options, as in Fleet. Collective.
 
@@ -427,6 +435,8 @@ def distributed_optimizer(
         normalization: The fields and their scaling, which `save` stores. The loop applies it.
         others: The distributed optimizers of further networks by name, such as {"decoder": second}.
             This optimizer saves, resumes and synchronizes them together with its own model.
+        skip_nonfinite: The number of steps that may be skipped because their loss is not finite.
+            One more is an error.
 
     Example:
         >>> from mpidl import fleet
@@ -445,7 +455,8 @@ def distributed_optimizer(
                 "clip_norm cannot be used with a Paddle optimizer",
                 remedy="give the optimizer grad_clip=paddle.nn.ClipGradByGlobalNorm(...)",
             )
-        for option, value in {"normalization": normalization, "others": others}.items():
+        given = {"normalization": normalization, "others": others}
+        for option, value in (given | {"skip_nonfinite": skip_nonfinite or None}).items():
             if value is not None:
                 what = f"{option} cannot be used with a Paddle optimizer"
                 raise ConfigError(what, option=option, remedy="omit it")
@@ -456,5 +467,11 @@ def distributed_optimizer(
     if model is None or isinstance(model, ranks.DistributedStrategy) or strategy is not None:
         raise TypeError("an mpidl optimizer needs its model; pass the strategy to fleet.init")
     return DistributedOptimizer(
-        optimizer, model, loss=loss, clip_norm=clip_norm, normalization=normalization, others=others
+        optimizer,
+        model,
+        loss=loss,
+        clip_norm=clip_norm,
+        normalization=normalization,
+        others=others,
+        skip_nonfinite=skip_nonfinite,
     )

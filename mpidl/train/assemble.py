@@ -615,7 +615,7 @@ def _build_feed(
             window_bytes=WindowSize(*data.window_size),
             pairs=config.augment.pairs,
         )
-        sampler = replace(sampler, order=data.sample_order, drop_last=data.drop_last)
+        sampler = replace(sampler, order=data.sample_order, drop_last=bool(data.drop_last))
         if private:
             sampler = private.sampler(sampler)
         augmented = None

@@ -35,6 +35,7 @@ from mpidl.task.conventions import Conventions
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
+from mpidl.train.coupled_loss import has_tiny_last_batch
 from mpidl.train.micro_batches import BY_DEFAULT, ON_GPUS
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.kept_choices import (
@@ -91,6 +92,8 @@ class Assembler:
             config.train, micro_batches=self._micro_batches, round_micro_batches=self._rounds
         )
         kept = {name: read_setting(self._chosen, name) for name in KEPT}
+        if config.optim.automatic:
+            config = replace(config, optim=self._chosen.optim)
         with self._context.fail_together("applying the defaults"):
             config = apply_recommended(assign_settings(replace(config, train=train), kept))
         if self._active_transforms is not None:
@@ -113,7 +116,13 @@ class Assembler:
     def revise_for_new_run(self, parts: Parts) -> bool:
         """Drop the settings of the earlier run in the output directory."""
         self._saved_micro_batches = 0
-        return self._revise(parts, self._count_of_new_run(parts), self._new_run)
+        wanted, loss = self._new_run, parts.custom_loss
+        if loss is not None and has_tiny_last_batch(wanted, loss, parts.feed.sampler):
+            logger.info(
+                "data.drop_last = true: the loss couples samples, and the last batch is small"
+            )
+            wanted = fill_unset(wanted, {"data.drop_last": True})
+        return self._revise(parts, self._count_of_new_run(parts), wanted)
 
     def revise_conventions(self, parts: Parts, file: Path | None) -> bool:
         """Adopt the conventions of the run to resume, on which the scales of its labels depend."""
@@ -206,6 +215,7 @@ class Assembler:
         is_outdated = (count, self._rounds) != (train.micro_batches, train.round_micro_batches)
         self._chosen = wanted
         built, needed = parts.plan.config, apply_recommended(wanted)
+        is_outdated |= bool(self._original.optim.automatic) and built.optim != wanted.optim
         # An unset flag acts like a false one.
         return is_outdated or any(
             (read_setting(built, name) or None) != (read_setting(needed, name) or None)

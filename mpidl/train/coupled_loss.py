@@ -6,6 +6,7 @@ import math
 
 from mpidl.assembly.custom_loss import refuse_gather
 from mpidl.config import Config
+from mpidl.data import LaneSampler
 from mpidl.data.loading.training import read_memory_limit
 from mpidl.nn import Loss
 from mpidl.sync import AnyStrategy
@@ -36,6 +37,14 @@ def needs_gather(config: Config, loss: Loss, strategy: AnyStrategy, micro_batche
     if config.train.loss_per_micro_batch or find_gather_obstacle(config):
         return False
     return loss.may_depend_on_split and is_split(strategy, micro_batches)
+
+
+def has_tiny_last_batch(config: Config, loss: Loss, sampler: LaneSampler) -> bool:
+    """Return whether a coupled loss would get so few samples that the run should omit them."""
+    # In a fixed order, the same samples would be omitted in every epoch.
+    may_omit = config.data.drop_last is None and config.data.shuffle and not config.privacy.is_on
+    is_tiny = sampler.steps > 1 and 2 * sampler.count(sampler.steps - 1) < sampler.count(0)
+    return may_omit and loss.depends_on_split and is_tiny
 
 
 def check_coupled_loss(config: Config, loss: Loss, step: TrainingStep) -> None:

@@ -24,7 +24,7 @@ from mpidl.base.usercode.stored_models import StoredModel, using_stored
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context
-from mpidl.config import Config, DataConfig
+from mpidl.config import Config, DataConfig, OptimConfig
 from mpidl.config.load import WRITER, read_stored_record
 from mpidl.config.recommended import apply_recommended, fill_unset, read_setting
 from mpidl.config.transforms import settle_transforms
@@ -34,7 +34,7 @@ from mpidl.data.schema.grid_comparison import compare_grids
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.migrations.model_options_14 import ADDED
 from mpidl.models.defaults import as_option
-from mpidl.options import Positive
+from mpidl.options import Place, Positive
 from mpidl.task import InputSpec
 from mpidl.task.conventions import Conventions
 from mpidl.task.rounding import keep_saved_rounding
@@ -50,7 +50,7 @@ KEPT = (
     *AXES,
     *("data.exact_levels", "data.share_scales", "data.ignore_rare_gaps", "data.use_groups"),
     *("data.legacy_inputs", "data.legacy_seeds", "data.standardize_one_hot"),
-    "data.tile_margin",
+    *("data.tile_margin", "data.drop_last"),
     *("sync.recipe", "sync.by_node", "sync.average_every"),
     *("train.loss_per_micro_batch", "train.per_rank_state"),
 )
@@ -230,7 +230,32 @@ def follow_choices(
         return {}
 
     choices = context.on_root(read, "looking for checkpoints", Choices)
-    return _adopt(config, choices, "the run to resume")
+    config = _adopt(config, choices, "the run to resume")
+    return _follow_optimizer(config, context, file, in_memory=in_memory)
+
+
+def _follow_optimizer(
+    config: Config, context: Context, file: Path | None, *, in_memory: bool
+) -> Config:
+    """Replace the optimizer that mpidl has chosen by that of the saved run. Collective."""
+    optim = config.optim
+    if not optim.automatic:
+        return config
+
+    def read() -> dict[str, Any]:
+        with suppress(*_UNREADABLE):
+            return dict(_read_resumed(config, file, in_memory=in_memory)["optim"])
+        return {}
+
+    stored = context.on_root(read, "looking for checkpoints", dict[str, Any])
+    if not stored or stored.get("automatic"):
+        return config
+    logger.info(f"optim.name = {write_value(stored['name'])}, as in the run to resume")
+    defaults = OptimConfig.read({"name": optim.name}, Place()).to_tree()
+    for key, value in optim.to_tree().items():
+        if key not in ("automatic", *optim.automatic) and value != defaults.get(key):
+            stored[key] = value  # an override
+    return replace(config, optim=OptimConfig.read(stored, Place()))
 
 
 def follow_weights(config: Config, context: Context) -> Config:
