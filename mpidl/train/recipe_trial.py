@@ -25,7 +25,7 @@ from mpidl.assembly.fields.channels import name_target_channels
 from mpidl.assembly.inputs import choose_task
 from mpidl.assembly.transforms.automatic import choose_transforms
 from mpidl.assembly.transforms.fit import fit_transforms
-from mpidl.assembly.transforms.log import fit_logs, list_logs, read_variables
+from mpidl.assembly.transforms.log import SOME_DECADES, fit_logs, list_logs, read_variables
 from mpidl.assembly.transforms.skip import UNFITTED_DENSE_PATH, list_rows, measure_spread
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.base.log import route_messages
@@ -59,7 +59,8 @@ WIN = 0.85  # ratio of the errors
 # shows nothing if both errors are large, as when an outlier has spoiled the fits.
 MAX_ERROR, MAX_ERROR_OF_WIN, MAX_ERROR_OF_CLEAR_WIN = 0.01, 0.1, 0.5
 MAX_LINEAR_SHARE = 0.3  # of a linear model's error; without a win, more shows only the noise
-INPUT_GAIN = 0.8  # ratio of the errors below which inputs lose their logarithm
+MEDIAN_DEVIATION = 0.6745  # of a normal distribution, in standard deviations
+INPUT_GAIN = 0.8  # ratio of the errors below which inputs lose or gain a logarithm
 UNLEARNED = 0.8  # error of a target that tells nothing about the recipes, as pure round-off does
 
 
@@ -123,6 +124,7 @@ def try_recipes(usual: Config, exact: Config, training: Mixture) -> TrialChoices
             return TrialChoices()
         plain = _drop_linear_path(exact) if exact.task.linear_path == AUTO else exact
         choices, plain_result = _choose_scales(plain, training, sample)
+        choices, plain_result = _try_input_logs(plain, training, sample, choices, plain_result)
         if choices.log is not None:
             usual, exact = (_with_log(config, choices.log) for config in (usual, exact))
         # With nearly collinear inputs, a linear path is steep, and the network cannot undo it.
@@ -144,8 +146,10 @@ def _compare_recipes(exact: Mapping[bool, _HeldOut], usual: _HeldOut) -> RecipeT
     # A few outliers can decide the mean, so the wins by row must pass a sign test too.
     lead = np.sign(usual_rows - exact_rows).sum()
     if trial.exact < WIN * trial.usual and lead > 2 * math.sqrt(len(exact_rows)):
-        limit = MAX_ERROR_OF_CLEAR_WIN if trial.is_clear_win else MAX_ERROR_OF_WIN
-        return trial if trial.exact < limit else None
+        # Noise is in all rows, whereas the error of a sharp feature is in only a few.
+        noise = min(trial.exact, math.sqrt(np.median(exact_rows)) / MEDIAN_DEVIATION)
+        has_little_noise = trial.is_clear_win or noise < MAX_ERROR_OF_WIN
+        return trial if has_little_noise and trial.exact < MAX_ERROR_OF_CLEAR_WIN else None
     limit = MAX_ERROR
     if True in exact:
         linear_error = math.sqrt(usual.find_error(outputs, exact[True].linear_errors).mean())
@@ -194,6 +198,35 @@ def _choose_scales(
     is_secret = bool(current_operation().encrypted_inputs)  # the configuration is never encrypted
     kept = tuple(wide[name] if is_secret else name for name in wide if name not in faults)
     return TrialChoices(log=kept, faults={} if is_secret else faults), result
+
+
+def _try_input_logs(
+    config: Config, training: Mixture, sample: _Sample, choices: TrialChoices, result: _HeldOut
+) -> tuple[TrialChoices, _HeldOut]:
+    """Add the positive inputs over fewer decades to `data.log`, if the error then falls."""
+    task = choose_task(training.manifest, config)
+    assert isinstance(task, Regression)
+    is_secret = current_operation().encrypted_inputs  # the configuration would list their names
+    if config.data.tensors or is_secret:
+        return choices, result
+    wide = list_logs(task, training.manifest, fit_logs(task, training, {}))
+    known = {*wide, *name_target_channels(task)}
+    added = [
+        name
+        for name, values in read_variables(task, training).items()
+        if name not in known and len(values) and 0 < 10**SOME_DECADES * values.min() <= values.max()
+    ]
+    if not added:
+        return choices, result
+    kept = tuple(wide) * (config.data.log == AUTO) if choices.log is None else choices.log
+    by_log = _train_briefly(_with_log(config, [*kept, *added]), training, sample)
+    outputs = result.is_learned | by_log.is_learned
+    if not outputs.any():
+        return choices, result
+    before, after = (each.find_error(outputs).mean() for each in (result, by_log))
+    if after < INPUT_GAIN**2 * before:
+        return dataclasses.replace(choices, log=(*kept, *added), added=tuple(added)), by_log
+    return choices, result
 
 
 def _find_fault(name: str, by_log: _HeldOut, by_linear: _HeldOut) -> str:

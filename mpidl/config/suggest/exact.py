@@ -66,19 +66,28 @@ class TrialChoices:
         exact: None if the usual recipe applies.
         log: The names for `data.log`; None if all values over many decades keep their logarithm.
         faults: How the logarithm would harm each target that has lost it.
+        added: The inputs over fewer decades that have gained one.
     """
 
     exact: RecipeTrial | None = None
     log: tuple[str, ...] | None = None
     faults: Mapping[str, str] = field(default_factory=dict)
+    added: tuple[str, ...] = ()
 
     def describe_scales(self) -> str:
-        """Return which targets over many decades stay linear, and why."""
+        """Return which values over many decades stay linear and why, and which others do not."""
         by_fault: dict[str, list[str]] = {}
         for name, fault in self.faults.items():
             by_fault.setdefault(fault, []).append(repr(name))
         parts = [f"{list_names(names)} ({fault})" for fault, names in by_fault.items()]
-        return f"a short trial has kept the linear scale for {'; '.join(parts) or 'some targets'}"
+        texts = []
+        if parts or not self.added:
+            texts.append(f"has kept the linear scale for {'; '.join(parts) or 'some targets'}")
+        if self.added:
+            texts.append(
+                f"was more precise with the logarithm of {list_names(map(repr, self.added))}"
+            )
+        return f"a short trial {', and '.join(texts)}"
 
 
 def apply_scales(blocks: Sequence[Block], choices: TrialChoices) -> tuple[Block, ...]:
@@ -87,10 +96,12 @@ def apply_scales(blocks: Sequence[Block], choices: TrialChoices) -> tuple[Block,
         return tuple(blocks)
     why = f"a logarithmic scale for values over many decades; {choices.describe_scales()}"
     chosen = Setting("log", list(choices.log) or False, why)
-    return tuple(
-        replace(block, settings=tuple(chosen if s.key == "log" else s for s in block.settings))
-        for block in blocks
-    )
+
+    def with_log(block: Block) -> Block:
+        settings = {setting.key: setting for setting in block.settings} | {"log": chosen}
+        return replace(block, settings=tuple(settings.values()))
+
+    return tuple(with_log(block) if block.name == "data" else block for block in blocks)
 
 
 def may_be_exact(facts: Facts) -> bool:
