@@ -331,7 +331,7 @@ def evaluate(
     """
     task, rows = inputs.task, inputs.rows
     through = through or task.through_samples(model)
-    is_coupled = loss.depends_on_split
+    is_coupled = loss.may_depend_on_split
     loss = task.loss_of_evaluation(loss)
     loss = loss if rows is None else rows.samples.divide_loss(loss)
     batch, efficient = choose_batch_limits(model, through, loss, context)

@@ -44,7 +44,7 @@ def has_tiny_last_batch(config: Config, loss: Loss, sampler: LaneSampler) -> boo
     # In a fixed order, the same samples would be omitted in every epoch.
     may_omit = config.data.drop_last is None and config.data.shuffle and not config.privacy.is_on
     is_tiny = sampler.steps > 1 and 2 * sampler.count(sampler.steps - 1) < sampler.count(0)
-    return may_omit and loss.depends_on_split and is_tiny
+    return may_omit and loss.may_depend_on_split and is_tiny
 
 
 def check_coupled_loss(config: Config, loss: Loss, step: TrainingStep) -> None:

@@ -56,11 +56,24 @@ def test_init_and_fit_choose_the_scale_of_each_target(monkeypatch):
     command("shard a.csv --feature a --feature b --label radical --label rate --out data")
     command("init data")
     settings = tomllib.loads(Path("run.toml").read_text())
-    assert settings["data"]["log"] == ["rate"] and len(calls) == 5
+    assert settings["data"]["log"] == ["rate"] and len(calls) == 6
     assert settings["model"]["activation"] == "silu"
     options = {"train": {"max_steps": 1}, "output": "run", "verbose": False}
     mpidl.fit(table[["a", "b", "noisy"]], "noisy", **options)
     assert not mpidl.load("run").predictor.spec.target.fields[0].log
+
+
+@pytest.mark.ci
+def test_a_look_up_table_gets_logarithmic_axes_and_the_recipe_for_exact_data():
+    axes = np.linspace(1, 50, 50), np.geomspace(5, 5000, 100)
+    size, wave = (axis.ravel() for axis in np.meshgrid(*axes, indexing="ij"))
+    bands = sum(np.exp(-((np.log(wave / center) / 0.2) ** 2)) for center in (10, 40, 900))
+    table = pd.DataFrame({"size": size, "wave": wave, "y": bands + np.tanh(size * wave / 300)})
+    table.to_csv("a.csv", index=False)
+    command("shard a.csv --label y --out data")
+    command("init data")
+    settings = tomllib.loads(Path("run.toml").read_text())
+    assert "wave" in settings["data"]["log"] and settings["model"]["activation"] == "silu"
 
 
 def test_the_round_off_of_an_absent_species_is_not_learned(rng, capsys):
