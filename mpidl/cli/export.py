@@ -55,6 +55,8 @@ class ExportCommand(Command, frozen=True):
         shard_mib: Maximum size of each safetensors file in a model's folder, in MiB.
         grid: Export a convolutional model to ONNX for this many points along each spatial axis, as
             in 36,68 for a subdomain with its halo (default: the training grid).
+        loadable: For a C file, also write NAME.weights, and add calls that load such a file, so that
+            a solver can use other weights without a new build.
         public_names: For a run with [privacy]: confirm that its categories, class names and
             normalization statistics are public, and export them.
         incomplete: Write the export even if it lacks trained parameters or state, or has a constant
@@ -79,6 +81,7 @@ class ExportCommand(Command, frozen=True):
     grid: str = ""
     public_names: bool = False
     incomplete: bool = False
+    loadable: bool = False
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
@@ -101,6 +104,8 @@ class ExportCommand(Command, frozen=True):
                     what = f"must be positive integers separated by commas, got {self.grid!r}"
                     raise ConfigError(what, option="--grid", remedy="write it as in --grid 36,68")
                 exporter.set_grid(tuple(map(int, self.grid.split(","))))
+            if self.loadable:
+                exporter.make_loadable()
             exporter.names, exporter.samples = self.names, self.samples
         context.on_root(exporter.check, "checking the output")
         paths = [self.output, *exporter.companions]

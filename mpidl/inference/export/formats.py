@@ -62,6 +62,11 @@ class Exporter(ABC):
         what = "this format has no grid size"
         raise ConfigError(what, option="--grid", remedy="omit it, or export to an .onnx file")
 
+    def make_loadable(self) -> None:
+        """Also write the weights to a file that the exported code can load."""
+        what = "only exported C code can load its weights from a file"
+        raise ConfigError(what, option="--loadable", remedy="omit it, or export to a .c file")
+
     def check(self) -> None:
         """Validate the path and options before the checkpoint is read.
 

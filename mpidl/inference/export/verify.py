@@ -29,6 +29,7 @@ from mpidl.nn import Embedding, Model
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.module_interface import HostBatch
 from mpidl.task import Task
+from mpidl.task.rollout import Rollout
 
 HALF_TOLERANCE = 5e-2  # for a model that computes in 16 bits; the ONNX model uses float32
 FALLBACK = "export the weights to a .safetensors file"
@@ -113,7 +114,10 @@ def computes_in_16_bits(model: Model) -> bool:
 def run_network(inputs: Inputs, batch: Batch) -> Any:
     """Return the normalized outputs of a model, with its skip path, for a probe."""
     model = inputs.task.with_skip(inputs.model)
-    return inputs.ops.to_host(model.forward(inputs.features(_impute(inputs, batch)))[0])
+    x = inputs.features(_impute(inputs, batch))
+    if isinstance(inputs.task, Rollout):  # without the forcings of later steps
+        x = inputs.ops.xp.ascontiguousarray(x[..., : inputs.task.input_shape[-1]])
+    return inputs.ops.to_host(model.forward(x)[0])
 
 
 def _impute(inputs: Inputs, batch: Batch) -> Arrays:

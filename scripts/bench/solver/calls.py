@@ -5,7 +5,8 @@
 
 Fortran calls the exported C file or ONNX Runtime's C API. Python calls `load_model` or an
 `InferenceSession`. Times are CPU times, and the results of both sides are compared. The networks of
-networks.py run if they are named, and only from Fortran.
+networks.py run if they are named, and only from Fortran. The name "grids" selects the local
+convolutional networks, which compute a whole domain on both sides.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ import networks
 import numpy as np
 
 import mpidl
-from mpidl.nn import Dense, Model
+from mpidl.models.architectures import fno
+from mpidl.nn import Conv2D, Dense, Layer, Model, Residual
 from mpidl.report.table import markdown_table
 
 HERE = Path(__file__).resolve().parent
@@ -93,14 +95,39 @@ MODELS = {
 }
 
 
-def link_caller(name: str, *objects: str) -> Turn:
-    run(f"gfortran -O2 -o {name} net_mod.f90", HERE / "caller.f90", *objects)
+def build_small_network() -> list[Layer]:
+    convolution = partial(Conv2D, kernel=3, pad_mode="circular")
+    return [convolution(16, relu=True), convolution(16, relu=True), convolution(2)]
+
+
+def build_wide_network() -> list[Layer]:
+    blocks = [Residual([Conv2D(64, 3, dilation=n, relu=True), Conv2D(64, 3)]) for n in (1, 2)]
+    return [Conv2D(64, 3, relu=True), *blocks, Conv2D(2, 3)]
+
+
+GRID_SIDES = 16, 256
+LOCAL_MODELS: dict[str, Callable[[], list[Layer]]] = {
+    "2-16-16-2, periodic": build_small_network,
+    "of `init --halo 4`": partial(fno, (16, 16, 2), 2, width=24, modes=0, depth=4, stencil=3),
+    "ResNet, 64 channels, dilated": build_wide_network,
+}
+
+
+def link_caller(name: str, *objects: str, caller: str = "caller.f90") -> Turn:
+    run(f"gfortran -O2 -o {name} net_mod.f90", HERE / caller, *objects)
 
     def take_turn(x: np.ndarray) -> tuple[float, np.ndarray]:
         x.astype(np.float64).tofile("x.bin")
         return float(run(f"./{name}")), np.fromfile("y.bin")
 
     return take_turn
+
+
+def link_peer(flags: str = "", caller: str = "caller.f90") -> Turn:
+    headers = f"-I{RUNTIME}/include/onnxruntime/core/session"
+    run(f"cc -O2 -c -I. {flags}", headers, HERE / "onnx_runtime.c")
+    library = f"-L{RUNTIME}/lib", f"-Wl,-rpath,{RUNTIME}/lib", "-lonnxruntime"
+    return link_caller("peer", "onnx_runtime.o", *library, caller=caller)
 
 
 def time_python(call: Callable[[], object]) -> tuple[float, np.ndarray]:
@@ -120,9 +147,7 @@ def list_pairs(path: str, in_python: bool) -> Iterator[tuple[str, tuple[int, ...
 
     run(f"mpidl export {path} net.c")
     run(f"mpidl export {path} net.onnx --input-dtype float32")
-    run("cc -O2 -c -I.", f"-I{RUNTIME}/include/onnxruntime/core/session", HERE / "onnx_runtime.c")
-    library = f"-L{RUNTIME}/lib", f"-Wl,-rpath,{RUNTIME}/lib", "-lonnxruntime"
-    peer = link_caller("peer", "onnx_runtime.o", *library)
+    peer = link_peer()
     for compiler in COMPILERS:
         run(f"{compiler} -c net.c")
         yield f"Fortran, `{compiler}`", (1, 1000), link_caller("ours", "net.o"), peer
@@ -153,11 +178,31 @@ def compare(ours: Turn, peer: Turn, x: np.ndarray, rounds: int) -> dict[str, obj
     }
 
 
+def compare_on_grids(name: str, rounds: int) -> Iterator[dict[str, object]]:
+    model = Model(LOCAL_MODELS[name](), (16, 16, 2), mpidl.create_ops("numpy"))
+    model.parameters.initialize(0)
+    scales = (0.1, 0.2), (1.0, 2.0)
+    mpidl.save_model("model.h5", model, mpidl.Normalization(model, {"u": scales}, {"y": scales}))
+    run("mpidl export model.h5 net.c")
+    run("gcc -O2 -c net.c")
+    ours = link_caller("ours", "net.o", caller="grid_caller.f90")
+    peer = link_peer("-DGRID", "grid_caller.f90")
+    for side in GRID_SIDES:
+        run(f"mpidl export model.h5 net.onnx --input-dtype float32 --grid {side},{side} --overwrite")
+        row = {"model": name, "points": f"{side} x {side}"}
+        yield row | compare(ours, peer, draw_cells(side * side, 2), rounds)
+
+
 def main(rounds: str = "7", *names: str) -> None:
     os.environ.update(ORT_DISABLE_TELEMETRY="1", OMP_NUM_THREADS="1")
-    rows = []
+    rows: list[dict[str, object]] = []
+    if names == ("grids",):
+        names = tuple(LOCAL_MODELS)
     for name in names or [name for name in MODELS if name not in MODULES]:
         with TemporaryDirectory() as folder, chdir(folder):
+            if name in LOCAL_MODELS:
+                rows += compare_on_grids(name, int(rounds))
+                continue
             path, inputs = MODELS[name]()
             for caller, counts, ours, peer in list_pairs(path, name not in MODULES):
                 for count in counts:

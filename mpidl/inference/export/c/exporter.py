@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -14,7 +15,7 @@ from mpidl.base.files import partial_path, prepare_partial, publish, sync, writi
 from mpidl.base.files.permissions import keep_permissions
 from mpidl.base.log import logger
 from mpidl.errors import ConfigError
-from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
+from mpidl.inference.chain.description import check_chain_task, describe_chain
 from mpidl.inference.chain.graph import (
     MAX_PARAMETERS,
     DenseGraph,
@@ -24,26 +25,43 @@ from mpidl.inference.chain.graph import (
 )
 from mpidl.inference.chain.layers import build_graph
 from mpidl.inference.custom.refusal import custom_step_error
-from mpidl.inference.export.c.names import choose_prefix
-from mpidl.inference.export.c.source import C_TYPES, write_sources
+from mpidl.inference.export.c.convolution import HAS_CONVOLUTION
+from mpidl.inference.export.c.fields import describe_point, find_grid, name_channels
+from mpidl.inference.export.c.local import PointGraph
+from mpidl.inference.export.c.names import choose_prefix, name_outputs, quote_for_comment
+from mpidl.inference.export.c.source import C_TYPES, ExportedModel, write_sources
 from mpidl.inference.export.c.verify import verify_source
 from mpidl.inference.export.formats import AUTO, Exporter
-from mpidl.inference.export.ranges import read_training_range
+from mpidl.inference.export.grid import resize_grid
+from mpidl.inference.export.ranges import UNKNOWN_RANGE, TrainingRange, read_training_range
 from mpidl.inference.predict import Predictor
-from mpidl.models.weights.module import find_module_source, refresh_module
+from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
+from mpidl.nn.specs import Shape
 from mpidl.storage import choose_protection
 from mpidl.storage.contents import write_stream
-from mpidl.task import InputSpec
+from mpidl.task import InputSpec, Task
+from mpidl.task.columns import name_elements
+from mpidl.task.rollout import Rollout
+
+MAX_VERIFIED_POINTS = 1 << 16  # a local model is verified on a part of a larger grid
+DENSE = "a small network of dense layers"
+LOCAL = "a local network of convolutions"
 
 
 class CSource(Exporter):
-    """Exports a dense network as NAME.c, NAME.h and NAME_mod.f90."""
+    """Exports a dense network or a local model as NAME.c, NAME.h and NAME_mod.f90."""
+
+    _is_loadable = False
 
     @property
     def companions(self) -> list[Path]:
         # NAME.f90 would compile to the same NAME.o as NAME.c.
-        return [self.path.with_suffix(".h"), self.path.with_name(f"{self.path.stem}_mod.f90")]
+        paths = [self.path.with_suffix(".h"), self.path.with_name(f"{self.path.stem}_mod.f90")]
+        return [*paths, self.path.with_suffix(".weights")] if self._is_loadable else paths
+
+    def make_loadable(self) -> None:
+        self._is_loadable = True
 
     def check(self) -> None:
         super().check()
@@ -61,32 +79,92 @@ class CSource(Exporter):
         dtype = "float64" if self.input_dtype == AUTO else self.input_dtype
         prefix = choose_prefix(self.path.stem)
         known = read_training_range(predictor)
+        kind = DENSE
         try:
-            chain = _describe(predictor, dtype)
-            sources = write_sources(chain, predictor.spec, prefix, dtype, predictor.digest, known)
+            try:
+                model = _describe_dense(predictor, dtype, known)
+            except NotDenseError as error:
+                if str(error) != HAS_CONVOLUTION and not _has_kernels(predictor):
+                    raise
+                kind = LOCAL
+                known = UNKNOWN_RANGE if known.fields else known
+                model = self._describe_local(predictor, dtype, known)
+            sources = write_sources(model, prefix, dtype, predictor.digest, self._is_loadable)
         except NotDenseError as error:
-            raise ConfigError(
-                f"for a C file, the model must be a small network of dense layers, but {error}",
-                file=predictor.path,
-                remedy=f"export it to ONNX, by naming the file {self.path.with_suffix('.onnx')}",
-            ) from None
-        compiler = verify_source(sources.c, prefix, dtype, predictor, self.samples)
-        _write_together([self.path, *self.companions], sources)
+            raise self._refuse(predictor, kind, error) from None
+        compiler = verify_source(sources.c, prefix, dtype, predictor, self.samples, model.chain)
+        contents = [text.encode() for text in (sources.c, sources.header, sources.fortran)]
+        _write_together([self.path, *self.companions], filter(None, [*contents, sources.weights]))
         if known.is_sampled or not known.fields:
             logger.notice(f"the training range {known.note}")
-        names = " and ".join(path.name for path in self.companions)
+        calls = f"{prefix}_predict and {prefix}_jacobian"
+        if isinstance(graph := model.chain.graph, PointGraph):
+            halo = graph.measure_halo(graph.outputs).max()
+            calls = (
+                f"{prefix}_predict_subdomain, with a halo of {halo}, and {prefix}_predict_domain"
+            )
+        header, module, *weights = (path.name for path in self.companions)
+        loading = (
+            f"; {prefix}_load for {weights[0]} (architecture {sources.architecture})"
+            if weights
+            else ""
+        )
         status = f"verified with {compiler}" if compiler else "not verified"
-        return f"{prefix}_predict and {prefix}_jacobian, declared in {names}, {status}"
+        return f"{calls}{loading}, declared in {header} and {module}, {status}"
+
+    def _refuse(self, predictor: Predictor, kind: str, error: NotDenseError) -> ConfigError:
+        remedy = f"export it to ONNX, by naming the file {self.path.with_suffix('.onnx')}"
+        if kind == LOCAL and len(predictor.model.output_shape) > 1:
+            local = "train a local model, for which 'mpidl init DATA --halo 4' writes the settings"
+            remedy = f"{local}; or {remedy}"
+        what = f"for a C file, the model must be {kind}, but {error}"
+        return ConfigError(what, file=predictor.path, remedy=remedy)
+
+    def _describe_local(
+        self, predictor: Predictor, dtype: str, known: TrainingRange
+    ) -> ExportedModel:
+        _check_size(predictor.model)
+        chain = describe_point(predictor.task, predictor.model, dtype)
+        grid = find_grid(predictor.task)
+        axes = _name_axes(predictor.task, grid)
+        assert isinstance(chain.graph, PointGraph)
+        is_large = math.prod(grid) > MAX_VERIFIED_POINTS and not self.samples
+        if predictor.spec.tiles or (is_large and not chain.graph.trim.any()):
+            side = int(MAX_VERIFIED_POINTS ** (1 / len(grid))) if is_large else max(grid)
+            resize_grid(predictor.loaded, [min(count, side) for count in grid])
+        inputs, outputs = name_channels(predictor.task, predictor.model, len(chain.graph.outputs))
+        outputs = outputs or name_outputs(predictor.spec, chain)
+        limits = np.tile([[-np.inf], [np.inf]], len(inputs))
+        target_limits = predictor.spec.target.limits or None
+        return ExportedModel(chain, inputs, outputs, target_limits, limits, known.describe(), axes)
 
 
-def _write_together(paths: Sequence[Path], texts: Iterable[str]) -> None:
+def _has_kernels(predictor: Predictor) -> bool:
+    """Return whether some weights have the three or more axes of a convolution's."""
+    return any(len(slot.spec.shape) > 2 for slot in predictor.model.parameters.slots.values())
+
+
+def _name_axes(task: Task, grid: Shape) -> list[str]:
+    """Return a description of each spatial axis, with the name of its dimension if it is known."""
+    spec = task.spec
+    field = spec.gridded_features[0]
+    names = [""] * len(grid)
+    if spec.grids and field.name in spec.grids.layouts:
+        axes = spec.grids.layouts[field.name][0]
+        order = task.order_of(field.name)[1:] if isinstance(task, Rollout) else field.order
+        names = [axes[axis].name for axis in order[: len(grid)]]
+    pairs = zip(names, grid, strict=True)
+    return [f"{quote_for_comment(name) if name else 'an axis'} of {n} points" for name, n in pairs]
+
+
+def _write_together(paths: Sequence[Path], contents: Iterable[bytes]) -> None:
     """Replace the files so that no failure leaves files of two models, which would still link."""
     protection = choose_protection()
     try:
-        for path, text in zip(paths, texts, strict=True):
+        for path, content in zip(paths, contents, strict=True):
             with writing(path):
                 partial = prepare_partial(path)
-                write_stream(partial, [text.encode()], protection.create_key())
+                write_stream(partial, [content], protection.create_key())
                 sync(partial)
                 keep_permissions(path, partial)
         with writing(paths[0]):
@@ -101,28 +179,29 @@ def _write_together(paths: Sequence[Path], texts: Iterable[str]) -> None:
                 partial_path(path).unlink()
 
 
-def _describe(predictor: Predictor, dtype: str) -> DenseChain:
-    model = predictor.model
+def _check_size(model: Model) -> None:
+    slots = model.parameters.slots | model.parameters.state_slots
+    if (count := sum(slot.spec.size for slot in slots.values())) > MAX_PARAMETERS:
+        raise NotDenseError(f"it has {count:,} parameters (limit: {MAX_PARAMETERS:,})")
+
+
+def _describe_dense(predictor: Predictor, dtype: str, known: TrainingRange) -> ExportedModel:
+    model, spec = predictor.model, predictor.spec
     units = UnitConverter(predictor.task, model)
     check_chain_task(units)
-    count = sum(
-        slot.spec.size for slot in (model.parameters.slots | model.parameters.state_slots).values()
-    )
-    if count > MAX_PARAMETERS:
-        raise NotDenseError(f"it has {count:,} parameters (limit: {MAX_PARAMETERS:,})")
+    _check_size(model)
     if model.layers[0].kind == TORCH:
         from mpidl.inference.export.c.module import record_module
 
-        if (source := find_module_source(model)) is None:
-            raise NotDenseError("it mixes a PyTorch module with other layers")
-        shape = model.input_shape
-        graph = record_module(
-            refresh_module(model), source.arguments, shape, model.parameters.dtype
-        )
+        graph = DenseGraph(math.prod(model.input_shape))
+        record_module(graph, model, model.input_shape)
     else:
         graph = build_graph(model)
-    _select_outputs(graph, units.spec)
-    return describe_chain(units, graph, dtype)
+    _select_outputs(graph, spec)
+    chain = describe_chain(units, graph, dtype)
+    names = name_elements(spec, spec.features), name_outputs(spec, chain)
+    target_limits = spec.target.limits or None
+    return ExportedModel(chain, *names, target_limits, known.flatten(spec), known.describe())
 
 
 def _select_outputs(graph: DenseGraph, spec: InputSpec) -> None:

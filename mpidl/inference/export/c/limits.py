@@ -19,12 +19,12 @@ def fit_limits(limits: Limits, dtype: str) -> Limits:
     return np.where(abs(rounded) < info.tiny, 0, rounded).astype(dtype)
 
 
-def format_c_limits(name: str, values: Limits) -> str:
+def format_c_limits(name: str, values: Limits, const: str) -> str:
     """Return the definition of an array that the header declares."""
     suffix = "f" if values.dtype == np.float32 else ""
     numbers = ", ".join(f"{value!r}{suffix}" for value in values.tolist())
     lines = textwrap.fill(numbers, 96, initial_indent="    ", subsequent_indent="    ")
-    return f"const number {name}[INPUTS] = {{\n{lines}}};"
+    return f"{const}number {name}[INPUTS] = {{\n{lines}}};"
 
 
 def format_fortran_limits(name: str, values: Limits, kind: str) -> str:

@@ -7,8 +7,8 @@ Whatever does not depend on the sample is a constant, such as a trunk network on
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,6 +25,8 @@ from mpidl.base.usercode.code import explain
 from mpidl.inference.chain.graph import DenseGraph, Ids, NotDenseError, Operand, is_constant
 from mpidl.inference.export.c.operations import OPERATIONS, UnsupportedFormError
 from mpidl.inference.export.completeness import refuse_incomplete
+from mpidl.models.weights.module import find_module_source, refresh_module
+from mpidl.nn import Model
 from mpidl.nn.fields import FieldBatch
 from mpidl.nn.specs import Shape
 
@@ -33,30 +35,36 @@ UNSAFE_VIEWS = "_unsafe_view", "unsafe_split"  # views that PyTorch does not dec
 # Operations that only copy elements, which are repeated on ids
 COPIES = frozenset(
     {"cat", "clone", "constant_pad_nd", "copy", "diag_embed", "flip", "gather", "index"}
-    | {"index_copy", "index_put", "index_select", "masked_fill", "reflection_pad1d", "repeat"}
-    | {"replication_pad1d", "roll", "scatter", "stack", "tril", "triu", "where"}
+    | {"index_copy", "index_put", "index_select", "masked_fill", "repeat", "roll", "scatter"}
+    | {"stack", "tril", "triu", "where"}
+    | {f"{mode}_pad{axes}d" for mode in ("reflection", "replication") for axes in (1, 2, 3)}
 )
 
 
 def record_module(
-    module: torch.nn.Module, arguments: Arguments, shape: Shape, dtype: np.dtype[np.generic]
-) -> DenseGraph:
-    """Return the graph of a module in evaluation mode.
+    graph: DenseGraph, model: Model, shape: Shape, fields: Sequence[Shape] = ()
+) -> None:
+    """Add the steps of a model's module in evaluation mode to a new graph, and set its outputs.
 
     Args:
         shape: The shape of the features of a sample.
-        dtype: The type in which the model computes.
+        fields: Other shapes for the inputs of a module that takes them separately.
     """
-    with sandbox(module) as copy:
-        kind = getattr(torch, dtype.name)
+    if (source := find_module_source(model)) is None:
+        raise NotDenseError("it mixes a PyTorch module with other layers")
+    arguments = source.arguments
+    if arguments.fields and fields:
+        arguments = replace(arguments, fields=dict(zip(arguments.fields, fields, strict=True)))
+    with sandbox(refresh_module(model)) as copy:
+        kind = getattr(torch, model.parameters.dtype.name)
         copy.eval()
         if any(parameter.dtype != kind for parameter in copy.parameters()):
             copy.to(kind)  # a run may keep frozen weights in bfloat16
         run = partial(_run, copy, arguments, shape)
-        x = torch.rand(watch.BATCH, math.prod(shape), dtype=kind)
-        recorder = _Recorder(DenseGraph(x.shape[1]), kind)
+        x = torch.rand(watch.BATCH, len(graph.features), dtype=kind)
+        recorder = _Recorder(graph, kind)
         sample = x[:1].clone()
-        recorder.write(sample, recorder.graph.features[None])
+        recorder.write(sample, graph.features[None])
         try:
             with torch.no_grad():
                 expected = run(x.clone())[:1]  # also fills caches, which are not state
@@ -66,12 +74,10 @@ def record_module(
         except Exception as error:  # a user's module may raise anything
             raise NotDenseError(f"its module fails on a random sample: {explain(error)}") from error
     _check_findings(findings)
-    graph = recorder.graph
     graph.outputs = graph.to_ids(recorder.read(y)).ravel()
     expected, y = expected.nan_to_num(), y.nan_to_num()
     if y.shape != expected.shape or (y - expected).abs().max() > 1e-3 * (1 + y.abs().max()):
         raise NotDenseError("its module's result for a sample depends on the rest of the batch")
-    return graph
 
 
 def _run(module: torch.nn.Module, arguments: Arguments, shape: Shape, rows: Tensor) -> Tensor:
@@ -97,10 +103,10 @@ def _list_tensors(values: object) -> list[Tensor]:
     return [value for value in private.tree_leaves(values) if isinstance(value, Tensor)]
 
 
-def _replace_tensors(replace: Callable[[Tensor], object], values: Any) -> Any:
+def _replace_tensors(convert: Callable[[Tensor], object], values: Any) -> Any:
     if isinstance(values, list | tuple):
-        return type(values)(_replace_tensors(replace, value) for value in values)
-    return replace(values) if isinstance(values, Tensor) else values
+        return type(values)(_replace_tensors(convert, value) for value in values)
+    return convert(values) if isinstance(values, Tensor) else values
 
 
 def _find_storage(tensor: Tensor) -> int:

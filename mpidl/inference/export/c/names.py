@@ -21,6 +21,7 @@ from mpidl.task.spec import CUSTOM_LOSS
 
 MAX_PREFIX = 30
 MAX_IDENTIFIER = 63  # in Fortran
+Element = tuple[str, str]  # the name and the units of an input or output
 
 
 class NamedIndex(NamedTuple):
@@ -54,9 +55,8 @@ def quote_for_comment(text: str) -> str:
 
 
 def name_input_indices(
-    prefix: str, spec: InputSpec, chain: DenseChain, limits: Limits
+    prefix: str, elements: Sequence[Element], chain: DenseChain, limits: Limits
 ) -> list[NamedIndex]:
-    elements = name_elements(spec, spec.features)
     notes = [
         f", {low:.7g} to {high:.7g}" if np.isfinite(low) else ", range unknown"
         for low, high in limits.T
@@ -67,23 +67,28 @@ def name_input_indices(
     return _name_indices(f"{prefix}_IN", elements, notes)
 
 
-def name_output_indices(prefix: str, spec: InputSpec, chain: DenseChain) -> list[NamedIndex]:
+def name_outputs(spec: InputSpec, chain: DenseChain) -> list[Element]:
+    """Return the outputs of a dense network, or the classes of any model."""
     target = spec.target
     count = len(chain.outputs.position)
     if chain.result == "softmax":
         classes = [*(target.class_names or ())]
         classes += map(str, range(len(classes), count))
-        elements = [(f"{target.names}={name}", "") for name in classes[:count]]
-    elif spec.task == CUSTOM_LOSS:
-        elements = [(f"output_{index}", "") for index in range(count)]
-    elif chain.result == "values":
-        elements = name_predicted_values(spec)
-    else:
-        elements = name_elements(spec, target.fields)
+        return [(f"{target.names}={name}", "") for name in classes[:count]]
+    if spec.task == CUSTOM_LOSS:
+        return [(f"output_{index}", "") for index in range(count)]
+    if chain.result == "values":
+        return name_predicted_values(spec)
+    return name_elements(spec, target.fields)
+
+
+def name_output_indices(
+    prefix: str, elements: Sequence[Element], chain: DenseChain, limits: TargetLimits | None
+) -> list[NamedIndex]:
     note = "" if chain.result == "values" else ", a probability"
-    notes = [note] * count
-    if target.limits:
-        notes = _describe_limits(target.limits, chain.outputs.position)
+    notes = [note] * len(elements)
+    if limits:
+        notes = _describe_limits(limits, chain.outputs.position)
     return _name_indices(f"{prefix}_OUT", elements, notes)
 
 
@@ -103,7 +108,7 @@ def _describe_limits(limits: TargetLimits, position: Positions) -> list[str]:
 
 
 def _name_indices(
-    prefix: str, elements: Sequence[tuple[str, str]], notes: Sequence[str]
+    prefix: str, elements: Sequence[Element], notes: Sequence[str]
 ) -> list[NamedIndex]:
     """Name each index. All names that would clash get their index, so none is taken for another."""
     room = MAX_IDENTIFIER - len(f"_AT_{len(elements)}")

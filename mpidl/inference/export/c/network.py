@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import pairwise
 
 import numpy as np
@@ -22,7 +23,6 @@ from mpidl.inference.chain.graph import (
     Scaling,
     Standardization,
 )
-from mpidl.inference.export.c.arrays import format_array, format_constant
 from mpidl.inference.export.c.layout import Gather, ResultSlot, RowLayout, measure_strides
 
 PANEL_BYTES = 64  # the widest vector
@@ -52,6 +52,10 @@ SCALAR_FUNCTIONS = {
 }
 
 
+def format_list(values: Iterable[object]) -> str:
+    return f"{{{', '.join(map(str, values))}}}"
+
+
 def _format_address(first: int, stride: int) -> str:
     """Return the address of the point p."""
     return f"{first} + {stride} * p" if stride else str(first)
@@ -60,8 +64,12 @@ def _format_address(first: int, stride: int) -> str:
 class NetworkCode:
     """The C code of a graph.
 
+    Args:
+        is_loadable: Whether the code must also suit other values of the constants.
+
     Attributes:
-        weights: The definitions of its constants.
+        arrays: Its constants, by name.
+        definitions: The structures that refer to them.
         forward: The statements of the forward pass.
         backward: The statements of the backward pass.
         parts: The conditions of model.c.in that these statements need.
@@ -69,9 +77,11 @@ class NetworkCode:
         result: The address of the outputs.
     """
 
-    def __init__(self, graph: DenseGraph, dtype: np.dtype[np.generic]) -> None:
+    def __init__(self, graph: DenseGraph, dtype: np.dtype[np.generic], is_loadable: bool) -> None:
         self.layout = layout = RowLayout(graph, PANEL_BYTES // dtype.itemsize)
-        self.weights: list[str] = []
+        self.is_loadable = is_loadable
+        self.arrays: dict[str, Floats | Ids] = {}
+        self.definitions: list[str] = []
         self.forward: list[str] = []
         self.backward: list[str] = []
         self.parts: set[str] = set()
@@ -137,15 +147,12 @@ class NetworkCode:
     def _define(self, kind: str, values: Floats | Ids) -> str:
         """Return the name of an array. Shared layers are stored once."""
         key = (values.itemsize, *values.shape), kind.encode() + values.tobytes()
-        if key not in self._names:
-            self._names[key] = name = f"{kind}{len(self._names) + 1}"
+        if key not in self._names or self.is_loadable:  # a load may make equal arrays differ
+            self._names[key] = name = f"{kind}{len(self.arrays) + 1}"
+            self.arrays[name] = values
             self._numbers += int(np.count_nonzero(values))
             if self._numbers > MAX_PARAMETERS:
                 raise NotDenseError(f"its steps need over {MAX_PARAMETERS:,} constants")
-            if values.dtype.kind == "i":
-                self.weights.append(format_constant(name, values))
-            else:
-                self.weights.append(format_array(f"ALIGNED real {name}", values))
         return self._names[key]
 
     def _pad(self, rows: Floats) -> Floats:
@@ -171,7 +178,9 @@ class NetworkCode:
     def _write_scaling(self, slot: ResultSlot, scaling: Scaling) -> list[str]:
         (x,) = slot.operands
         factor = self._load_constant("gain", scaling.factor)
-        shift = f" + {self._load_constant('shift', scaling.shift)}" if scaling.shift.any() else ""
+        shift = ""
+        if scaling.shift.any() or self.is_loadable:
+            shift = f" + {self._load_constant('shift', scaling.shift)}"
         self._map(slot, f"VALUE({self._at(x)}) * {factor}{shift}")
         return [self._pull(slot, x, factor)]
 
@@ -213,14 +222,18 @@ class NetworkCode:
         return ["leaky", *map(repr, np.clip(function.arguments[1:], -largest, largest).tolist())]
 
     # --- other steps ---
-    def _write_matmul(self, slot: ResultSlot, matmul: Matmul) -> list[str]:
-        (x,) = slot.operands
+    def _define_layer(self, slot: ResultSlot, matmul: Matmul) -> str:
         inputs, units = matmul.weight.shape
         panels = self._pad(matmul.weight).reshape(inputs, -1, self.layout.panel).swapaxes(0, 1)
         bias = self._pad(np.zeros((1, units)) if matmul.bias is None else matmul.bias[None])
         members = inputs, units, self._define("weight", panels), self._define("bias", bias)
         layer = f"layer{self.layout.slots.index(slot)}"
-        self.weights.append(f"static const layer {layer} = {{{', '.join(map(str, members))}}};")
+        self.definitions.append(f"static const layer {layer} = {format_list(members)};")
+        return layer
+
+    def _write_matmul(self, slot: ResultSlot, matmul: Matmul) -> list[str]:
+        (x,) = slot.operands
+        layer = self._define_layer(slot, matmul)
         source, y = self._at(x), self._at(slot.results)
         loop = f"FOR_POINTS({slot.points}) " if slot.points > 1 else ""
         if slot.points < TILE_ROWS:

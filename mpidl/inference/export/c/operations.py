@@ -24,6 +24,7 @@ from mpidl.inference.chain.graph import (
     Standardization,
     is_constant,
 )
+from mpidl.inference.export.c.convolution import convolve
 from mpidl.inference.export.c.network import SCALAR_FUNCTIONS
 
 Axes: TypeAlias = Sequence[int] | int | None
@@ -222,6 +223,20 @@ def _bilinear(graph: DenseGraph, a: Operand, weight: Operand, b: Operand, *axes:
     return graph.contract(graph.contract(a[:, None, None], weight.swapaxes(1, 2)), b[:, None])
 
 
+def _convolution(
+    graph: DenseGraph, x: Operand, weight: Operand, bias: Operand | None, *settings: list[int]
+) -> Operand:
+    stride, padding, dilation, is_transposed = settings[:4]
+    if is_transposed or max(stride) > 1:
+        raise UnsupportedFormError("in transposed form" if is_transposed else "with a stride")
+    if not is_constant(weight) or (bias is not None and not is_constant(bias)):
+        raise UnsupportedFormError("with weights that depend on the inputs")
+    zeros, steps = (np.resize(each, x.ndim - 2).tolist() for each in (padding, dilation))
+    weight = np.moveaxis(weight, (0, 1), (-1, -2))
+    results = [convolve(graph, each, weight, bias, zeros, steps) for each in np.moveaxis(x, 1, -1)]
+    return np.moveaxis(np.stack(results), -1, 1)
+
+
 # --- normalization ---
 def _scale_and_shift(
     graph: DenseGraph, x: Operand, weight: Operand | None, bias: Operand | None
@@ -291,6 +306,7 @@ OPERATIONS: dict[str, Callable[..., Operand]] = {
     "clamp": _clamp,
     "clamp_max": lambda graph, x, high: _clamp(graph, x, high=high),
     "clamp_min": _clamp,
+    "convolution": _convolution,
     "cumsum": _cumulative_sum,
     "div": _divide,
     "elu": _elu,

@@ -12,6 +12,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -21,14 +22,21 @@ from mpidl.adapter.verify.compare import FLOAT32_TOLERANCE, Batch
 from mpidl.base.files.memory import create_memory_file
 from mpidl.base.log import logger
 from mpidl.errors import ConfigError
+from mpidl.inference.chain.description import DenseChain
 from mpidl.inference.chain.graph import Floats
+from mpidl.inference.export.c.fields import arrange_inputs, find_grid
+from mpidl.inference.export.c.local import PointGraph
+from mpidl.inference.export.c.network import format_list
 from mpidl.inference.export.probes import list_probes, read_real_samples
 from mpidl.inference.export.verify import HALF_TOLERANCE, computes_in_16_bits, run_network
 from mpidl.inference.predict import Predictor
+from mpidl.nn.specs import Shape
 from mpidl.task import Task
+from mpidl.task.classification import Segmentation, softmax
 from mpidl.task.custom_loss import CustomLossTask
 from mpidl.task.limits import LimitProjection
 from mpidl.task.regression import Regression
+from mpidl.task.rollout import Rollout
 from mpidl.task.transforms import find_imputed
 
 FLOAT64_TOLERANCE = 1e-9
@@ -45,12 +53,30 @@ int main(void) {
     return 0;
 }
 """
+GRID_MAIN = """
+#include <stdio.h>
+int main(void) {
+    static const int size[] = %s;
+    static const ptrdiff_t x_strides[] = %s, y_strides[] = %s;
+    static number x[%d], y[%d];
+    while (fread(x, sizeof x, 1, stdin) == 1) {
+        %s_predict_domain(size, x + %d, x_strides, y, y_strides);
+        fwrite(y, sizeof y, 1, stdout);
+    }
+    return 0;
+}
+"""
 FAILURES = OSError, subprocess.SubprocessError
 REMEDY = "set CC to another compiler, or export the model to ONNX"
 
 
 def verify_source(
-    source: str, prefix: str, dtype: str, predictor: Predictor, samples: Path | None
+    source: str,
+    prefix: str,
+    dtype: str,
+    predictor: Predictor,
+    samples: Path | None,
+    chain: DenseChain,
 ) -> str:
     """Return the compiler with which the file was verified; warn and return "" if there is none.
 
@@ -67,18 +93,31 @@ def verify_source(
         return ""
     dtypes = {field.name: dtype for field in predictor.spec.features}
     probes = list_probes(predictor.task, dtypes, read_real_samples(predictor, samples))
+    main, flags, arrange = MAIN % prefix, [], _join_fields
+    if is_local := isinstance(chain.graph, PointGraph):
+        main = _write_grid_main(prefix, chain.graph, find_grid(predictor.task))
+        flags, arrange = ["-O1"], partial(arrange_inputs, predictor.task)  # for whole fields
     try:
-        with _build(compiler, source + MAIN % prefix) as program:
-            results = [_run_program(program, _join_fields(batch)) for _, batch in probes]
+        with _build([*compiler, *flags], source + main) as program:
+            results = [_run_program(program, arrange(batch).tobytes()) for _, batch in probes]
     except FAILURES as error:
         # The compiler's messages would quote the source.
         what = f"{compiler[0]} cannot build or run the C file: {error}"
         raise ConfigError(what, where="export", remedy=REMEDY) from None
     for (title, batch), result in zip(probes, results, strict=True):
-        if not _agrees(np.frombuffer(result, dtype), predictor, batch):
+        if not _agrees(np.frombuffer(result, dtype), predictor, batch, is_local):
             what = f"the C file differs from the model on {title}"
             raise ConfigError(what, where="export", remedy=REMEDY)
     return shlex.join(compiler)
+
+
+def _write_grid_main(prefix: str, graph: PointGraph, grid: Shape) -> str:
+    size = np.subtract(grid, 2 * graph.trim)
+    x = np.empty((*grid, len(graph.features)), np.int8)
+    y = np.empty((*size, len(graph.outputs)), np.int8)
+    first = np.dot(graph.trim, x.strides[:-1])
+    lists = map(format_list, (size, x.strides, y.strides))
+    return GRID_MAIN % (*lists, x.size, y.size, prefix, first)
 
 
 def _find_compiler() -> list[str]:
@@ -132,12 +171,12 @@ def _run_program(program: int, inputs: bytes) -> bytes:
     )
 
 
-def _join_fields(batch: Batch) -> bytes:
-    return np.hstack([array.reshape(len(array), -1) for array in batch.values()]).tobytes()
+def _join_fields(batch: Batch) -> np.ndarray:
+    return np.hstack([array.reshape(len(array), -1) for array in batch.values()])
 
 
 @np.errstate(all="ignore")  # probes far from the data may overflow
-def _agrees(actual: Floats, predictor: Predictor, batch: Batch) -> bool:
+def _agrees(actual: Floats, predictor: Predictor, batch: Batch, is_local: bool) -> bool:
     """Return whether predictions stem from network outputs that are within the tolerance.
 
     In the data's units, an offset would hide errors, and a logarithmic scale would magnify them.
@@ -150,7 +189,10 @@ def _agrees(actual: Floats, predictor: Predictor, batch: Batch) -> bool:
     outputs = outputs.reshape(len(outputs), -1)
     margin = tolerance * np.abs(outputs[np.isfinite(outputs)]).max(initial=1)
     margin += _measure_log_rounding(predictor, batch)
-    low, high = (bound.ravel().astype(actual.dtype) for bound in _bound(task, outputs, margin))
+    bounds = _bound(task, outputs, margin)
+    if isinstance(task, Regression) and len(task.spec.target.fields) == 1 and not is_local:
+        bounds = list(map(task.spec.target.fields[0].from_model, bounds))
+    low, high = (bound.ravel().astype(actual.dtype) for bound in bounds)
     if actual.size != low.size:
         return False
     rounding = 4 * np.spacing(np.maximum(abs(low), abs(high)))
@@ -182,23 +224,27 @@ def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
     """Return the smallest and the largest predictions for outputs with this error."""
     if isinstance(task, CustomLossTask):
         return [outputs - margin, outputs + margin]
-    if not isinstance(task, Regression):
-        probabilities = task.predictions(outputs)["probability"]
+    if not isinstance(task, Regression | Rollout):
+        if isinstance(task, Segmentation):
+            probabilities = softmax(outputs.reshape(-1, task.output_sizes[0]), task.dtype)
+        else:
+            probabilities = task.predictions(outputs)["probability"]
         margin += float(np.finfo(probabilities.dtype).eps)
         return [probabilities - margin, probabilities + margin]
-    outputs = task._select_prediction(outputs).reshape(-1, *task.shape)
+    shape = task.frame if isinstance(task, Rollout) else task.shape
+    outputs = task._select_prediction(outputs).reshape(-1, *shape)
     bounds = [task._to_data_units(outputs + error) for error in (-margin, margin)]
     if task._target_limits and task._target_limits.sums:
-        bounds = _bound_sums(task, task._target_limits, outputs, margin)
-    label, *others = task.spec.target.fields
-    return bounds if others else list(map(label.from_model, bounds))
+        return _bound_sums(task, task._target_limits, outputs, margin)
+    return bounds
 
 
 def _bound_sums(
-    task: Regression, limits: LimitProjection, outputs: Floats, margin: float
+    task: Regression | Rollout, limits: LimitProjection, outputs: Floats, margin: float
 ) -> list[Floats]:
     """Return `_bound` for a task with fixed sums, whose members pass errors on to each other."""
-    ends = [task._denormalize(outputs + error) for error in (-margin, margin)]
+    denormalize = task._restore_outputs if isinstance(task, Rollout) else task._denormalize
+    ends = [denormalize(outputs + error) for error in (-margin, margin)]
     if task._target_log:
         ends = list(map(task._target_log.invert, ends))
     low, high = np.clip(ends, limits.lower, limits.upper)
