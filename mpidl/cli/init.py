@@ -64,6 +64,8 @@ class InitCommand(Command, frozen=True):
         lora: Fine-tune LoRA adapters of this rank, such as 8, instead of all weights.
         truncate: Truncate records that are too long for the Hugging Face model.
         memory_gib: The memory of a GPU, for which fine-tuning is planned (default: 80).
+        halo: Choose a local model, whose outputs depend only on inputs up to this many grid points
+            away. It can be exported to C and Fortran, and applied to subdomains.
     """
 
     ACCESS = Duty(data=("data", "validation", "test"))
@@ -81,6 +83,7 @@ class InitCommand(Command, frozen=True):
     lora: Annotated[int, Meta(ge=0, le=1 << 16), Flag(metavar="RANK")] = 0
     truncate: bool = False
     memory_gib: Annotated[float, Meta(gt=0, le=1 << 20), Flag(metavar="GIB")] | None = None
+    halo: Annotated[int, Meta(ge=0, le=64), Flag(metavar="POINTS")] | None = None
 
     @property
     def is_pretrained(self) -> bool:
@@ -138,6 +141,9 @@ def _check_arguments(args: InitCommand) -> None:
         what = f"the task {CUSTOM_LOSS} needs a custom module and a custom loss"
         remedy = "omit --task, and name them in [model] and [loss] of the new file"
         raise ConfigError(what, option="--task", remedy=remedy)
+    if args.halo is not None and args.model not in ("", "fno"):
+        what = f"chooses a built-in local model, so it cannot be combined with --model {args.model}"
+        raise ConfigError(what, option="--halo", remedy="omit one of the two options")
     refuse_existing(args.out, overwrite=args.overwrite)
     for folder in args.data:
         _reject_folds(folder)
@@ -391,19 +397,20 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
         if facts.layout == "series" and not facts.follows_names and may_have_channels_first(field):
             notes.append(describe_series_order(name, field, is_module=False))
     if problem := refine.describe_other_grid(facts):
-        if args.model in ("fno", "unet"):
-            raise ConfigError(problem, option="--model", remedy=ONE_GRID)
+        if args.model in ("fno", "unet") or args.halo is not None:
+            raise ConfigError(problem, option="--model" if args.model else "--halo", remedy=ONE_GRID)
         bottleneck = "so all outputs pass through a narrow dense layer"
         notes.append(WarningText(f"{problem}, {bottleneck}\n  what to do: {ONE_GRID}"))
     model = args.model or refine.refine_model(facts)
-    suggestion = suggest(facts, run_name(args.data[0], args.out), model, is_sized=True)
+    name = run_name(args.data[0], args.out)
+    suggestion = suggest(facts, name, model, is_sized=True, halo=args.halo)
     blocks = refine.refine_field_recipe(suggestion.blocks, facts)
     if facts.has_patches:
         return facts, replace(suggestion, blocks=add_patches(blocks, facts))
     with route_notes(lambda text: None), _open_training(facts) as training:  # `check` has the notes
         advice = advise_transforms(_build_quietly(blocks), training)
         blocks = refine.add_transforms(blocks, facts, advice)
-        if may_be_exact(facts) and not args.model:
+        if may_be_exact(facts) and not args.model and args.halo is None:
             choices = _try_recipes(facts, advice, training)
             blocks = apply_scales(blocks, choices)
             if choices.exact:

@@ -13,7 +13,7 @@ from typing import Any
 from mpidl.base.files import write_comment, write_value
 from mpidl.config.suggest.data import suggest_augmentation, suggest_data, suggest_loss, suggest_task
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
-from mpidl.config.suggest.model import suggest_model
+from mpidl.config.suggest.model import suggest_local_model, suggest_model
 from mpidl.config.suggest.training import (
     PRECISION,
     suggest_micro_batches,
@@ -110,18 +110,24 @@ class Suggestion:
     model: str
 
 
-def suggest(facts: Facts, name: str, model: str = "", *, is_sized: bool = False) -> Suggestion:
+def suggest(
+    facts: Facts, name: str, model: str = "", *, is_sized: bool = False, halo: int | None = None
+) -> Suggestion:
     """Suggest all sections of a configuration for a dataset.
 
     Args:
         name: Name of the run.
         model: Name of the requested model; "" chooses a model from the data.
         is_sized: See `suggest_model`.
+        halo: If given, the model is a local one with this halo.
 
     Raises:
         ConfigError: There are fewer samples than ranks.
     """
-    chosen = suggest_model(facts, model, is_sized=is_sized)
+    if halo is None:
+        chosen = suggest_model(facts, model, is_sized=is_sized)
+    else:
+        chosen = suggest_local_model(facts, halo)
     kind = chosen.value("name")
     train, plan = suggest_training(facts, kind, name)
     optim = suggest_optimizer(facts, chosen, plan, train.value("epochs"))

@@ -10,6 +10,7 @@ from mpidl.errors import ConfigError
 LARGE = 65_536  # numbers in a sample: wide dense layers on them would be too large
 SMOOTH = 16  # points of an axis, from which Fourier modes describe a field well
 SAMPLES_A_MODE = 16
+MAX_LOCAL_DEPTH = 8  # blocks, beyond which a wider stencil reaches a halo more cheaply
 
 
 def suggest_model(facts: Facts, wanted: str = "", *, is_sized: bool = False) -> Block:
@@ -104,6 +105,31 @@ def _stencils(facts: Facts) -> tuple[Setting, ...]:
         Setting("pad_mode", "zeros", '"circular" if periodic, or "reflect"; or a list by axis'),
         Setting("coordinates", bool(modes.value), "whether the rule may depend on the position"),
     )
+
+
+def suggest_local_model(facts: Facts, halo: int) -> Block:
+    """Return [model] for a network whose outputs depend only on the inputs within `halo` points.
+
+    Raises:
+        ConfigError: The data do not map a field to a field on one grid.
+    """
+    if not facts.has_field_targets or facts.space == "points" or not 2 <= len(facts.shape) <= 4:
+        raise ConfigError(
+            "a local model needs inputs and labels on one regular grid with 1 to 3 axes, but the "
+            f"inputs have the shape {facts.shape} and the task is {facts.task}",
+            option="--halo",
+            remedy="omit the option; if the fields do share a grid, shard them with --axes",
+        )
+    reach = next((n for n in (1, 2, 3, 4) if halo % n == 0 and halo <= n * MAX_LOCAL_DEPTH), 1)
+    depth, stencil = (halo // reach, 2 * reach + 1) if halo else (4, 1)
+    changes = (
+        Setting("modes", 0, "no Fourier modes, which are not local"),
+        Setting("depth", depth, f"blocks; the halo is depth * (stencil - 1) / 2 = {halo}"),
+        Setting("stencil", stencil, "points of a convolution along each axis"),
+        Setting("coordinates", False, "a local rule must not depend on the position"),
+    )
+    settings = {setting.key: setting for setting in (*_stencils(facts), *changes)}
+    return Block("model", tuple(settings.values()))
 
 
 def _for_points(facts: Facts) -> tuple[Setting, ...]:
