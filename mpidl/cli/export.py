@@ -55,8 +55,8 @@ class ExportCommand(Command, frozen=True):
         shard_mib: Maximum size of each safetensors file in a model's folder, in MiB.
         grid: Export a convolutional model to ONNX for this many points along each spatial axis, as
             in 36,68 for a subdomain with its halo (default: the training grid).
-        loadable: For a C file, also write NAME.weights, and add calls that load such a file, so that
-            a solver can use other weights without a new build.
+        loadable: For a C file, also write NAME.weights, and add calls that load such a file, so
+            that a solver can use other weights without a new build.
         public_names: For a run with [privacy]: confirm that its categories, class names and
             normalization statistics are public, and export them.
         incomplete: Write the export even if it lacks trained parameters or state, or has a constant

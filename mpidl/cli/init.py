@@ -398,7 +398,9 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
             notes.append(describe_series_order(name, field, is_module=False))
     if problem := refine.describe_other_grid(facts):
         if args.model in ("fno", "unet") or args.halo is not None:
-            raise ConfigError(problem, option="--model" if args.model else "--halo", remedy=ONE_GRID)
+            raise ConfigError(
+                problem, option="--model" if args.model else "--halo", remedy=ONE_GRID
+            )
         bottleneck = "so all outputs pass through a narrow dense layer"
         notes.append(WarningText(f"{problem}, {bottleneck}\n  what to do: {ONE_GRID}"))
     model = args.model or refine.refine_model(facts)

@@ -58,6 +58,8 @@ bench solver-calls 900 bash -c 'scripts/setup.sh compilers >&2 &&
 bench solver-graphs 900 bash -c 'scripts/setup.sh compilers >&2 &&
     scripts/setup.sh onnxruntime >&2 &&
     python scripts/bench/solver/calls.py 7 ResNet GatedMLP DeepONet TensorBasis'
+bench solver-grids 900 bash -c 'scripts/setup.sh compilers >&2 &&
+    scripts/setup.sh onnxruntime >&2 && python scripts/bench/solver/calls.py 7 grids'
 bench sparse 1800 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 900 python scripts/bench/data/shards.py

@@ -188,7 +188,9 @@ def compare_on_grids(name: str, rounds: int) -> Iterator[dict[str, object]]:
     ours = link_caller("ours", "net.o", caller="grid_caller.f90")
     peer = link_peer("-DGRID", "grid_caller.f90")
     for side in GRID_SIDES:
-        run(f"mpidl export model.h5 net.onnx --input-dtype float32 --grid {side},{side} --overwrite")
+        run(
+            f"mpidl export model.h5 net.onnx --input-dtype float32 --grid {side},{side} --overwrite"
+        )
         row = {"model": name, "points": f"{side} x {side}"}
         yield row | compare(ours, peer, draw_cells(side * side, 2), rounds)
 

@@ -28,15 +28,17 @@ assert network.parameters.gradients.any()
     named="by_name=True",
     unroll="reversed(passes)",
     commands="mpidl predict",
+    export="pressure.c",
 )
 @shows("docs/reference/simulations.md", "52 Pa/K")
 @checks("docs/reference/simulations.md", save="Conv1D", slopes="slopes =")
-def test_the_page(terminal, save, slopes, load, named, unroll, commands):
+def test_the_page(terminal, save, slopes, load, named, unroll, commands, export):
     pytest.importorskip("onnx")
     program = "\n".join(map(terminal.text, (save, slopes, load, named, unroll, CHECK)))
     (terminal.folder / "page.py").write_text(program)
     terminal.run("python page.py")
     assert float(re.search(r"rmse ([\d.]+)", terminal.run_pooled(commands))[1]) < 30
+    assert "with a halo of 1" in terminal.run(export)
 
 
 EQUAL_TO_WHOLE_GRID = """
@@ -81,6 +83,25 @@ def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
     assert abs(learned[0] - exact[0]) < 0.05 and abs(hot[0] - hot_exact[0]) < 0.05
     assert learned[1] <= exact[1] + 1  # a wrong tangent would converge only linearly
     assert learned[2] < hot[2] < 50
+
+
+@pytest.mark.slow
+@pytest.mark.needs("compilers")
+@shows("examples/subgrid/README.md", "New initial conditions")
+@shows("docs/guide/inference.md", "from the fine run")
+@checks("docs/guide/inference.md", call="call net_predict_subdomain")
+def test_a_closure_brings_a_coarse_run_closer_to_the_fine_run(terminal, call):
+    pytest.importorskip("xarray")
+    if not (shutil.which("mpif90") and shutil.which("gfortran")):
+        pytest.skip("needs scripts/setup.sh compilers")
+    shutil.copytree(ROOT / "examples/subgrid", terminal.folder, dirs_exist_ok=True)
+    source = (terminal.folder / "solver.F90").read_text()
+    assert textwrap.indent(terminal.text(call), "    ") in source
+    errors = [*map(float, re.findall(r"([\d.]+) % from", terminal.run("bash round_trip.sh")))]
+    assert len(errors) == 4 and errors[1] < 0.6 * errors[0] and errors[3] < 0.6 * errors[2]
+    terminal.run('"$(dirname "$(command -v mpif90)")/mpirun" -n 4 ./closed_solver 32 7 four.bin')
+    files = [(terminal.folder / name).read_bytes() for name in ("four.bin", "closure7.bin")]
+    assert files[0] == files[1]
 
 
 @pytest.mark.slow

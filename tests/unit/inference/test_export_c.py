@@ -234,7 +234,7 @@ def test_no_file_is_overwritten_unasked(name, capsys):
 @pytest.mark.parametrize(
     ("layers", "shape", "cause"),
     [
-        (lambda: [nn.Residual(nn.Conv1D(3, 1))], (5, 3), "(Conv1D)"),
+        (lambda: [nn.Residual(nn.LSTM(3, sequences=True))], (5, 3), "(LSTM)"),
         (lambda: [nn.Dense(1500)], (1500,), "2,000,000"),
         (lambda: [nn.Dense(1)], (25_000,), "1,024 KiB"),
     ],

@@ -242,15 +242,16 @@ def test_encrypted_records_with_a_policy_and_an_audit_log(
 
 
 @pytest.mark.ci
-def test_a_c_export_encrypts_and_signs_all_three_files(scanner, own_site, monkeypatch, capsys):
+def test_a_c_export_encrypts_and_signs_all_its_files(scanner, own_site, monkeypatch, capsys):
     _enforce(own_site, monkeypatch, POLICY, STRICT)
     before = {path for path in Path().rglob("*") if path.is_file()}
-    assert main(["export", "run", "net.c"]) == 0
+    assert main(["export", "run", "net.c", "--loadable"]) == 0
     assert ("verified with" in capsys.readouterr().out) == bool(shutil.which("cc"))
     assert scanner.leaks() == []
     new = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
-    assert not any(b"net_predict" in new[path] for path in new.keys() - before)
-    for name in ("net.c", "net.h", "net_mod.f90"):
+    for marker in (b"net_predict", b"mpidlw"):
+        assert not any(marker in new[path] for path in new.keys() - before)
+    for name in ("net.c", "net.h", "net_mod.f90", "net.weights"):
         assert Path(f"{name}.sig") in new
         assert any(name.encode() in text for path, text in new.items() if "audit" in path.parts)
         assert main(["unseal", name, "--check"]) == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
@@ -31,7 +32,8 @@ from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
 
 POINTWISE_TRANSFORMS = frozenset({"data.log", "task.predict_change", "task.linear_path"})
-SIDES = 6, 12, 24, 48, 96  # of the grids on which a model is recorded, until one is large enough
+# By the number of axes, the sides of the grids on which a model is recorded until one suits it
+SIDES = {1: (6, 24, 96, 384, 1536), 2: (6, 12, 24, 48, 96), 3: (6, 12, 24)}
 
 
 class _UnsuitableGridError(NotDenseError):
@@ -42,7 +44,7 @@ class FieldChannels(NamedTuple):
     """The channels that a field gives each point. In a rollout, each step has its own entry."""
 
     field: FieldSpec
-    count: int
+    width: int
     mean: ArrayLike
     std: ArrayLike
     step: tuple[int, ...] = ()
@@ -50,10 +52,10 @@ class FieldChannels(NamedTuple):
     def name_channels(self) -> list[Element]:
         """Return the name and the units of each channel."""
         field, elements = self.field, []
-        has_columns = len(field.columns) == self.count
-        for channel in range(self.count):
+        has_columns = len(field.columns) == self.width
+        for channel in range(self.width):
             name = field.columns[channel] if has_columns else field.name
-            index = self.step if has_columns or self.count == 1 else (*self.step, channel)
+            index = self.step if has_columns or self.width == 1 else (*self.step, channel)
             suffix = f"[{','.join(map(str, index))}]" if index else ""
             elements.append((name + suffix, field.units or ""))
         return elements
@@ -89,9 +91,12 @@ def _list_inputs(task: Task) -> list[FieldChannels]:
     variables, static, forcings = task.field_groups
     stored = {field.name: field for field in task.spec.features}
     steps = [(step,) if task.options.history > 1 else () for step in range(task.options.history)]
-    pairs = [(field, step) for step in steps for field in variables]
-    pairs += [(field, ()) for field in (*static, *forcings)]
-    return [FieldChannels(stored[f.spec.name], f.channels, *f.scales, step) for f, step in pairs]
+    parts = []
+    for step, field in product(steps, variables):
+        mean, std = (values[task._channels[field.spec.name]] for values in task.scales)
+        parts.append(FieldChannels(stored[field.spec.name], field.channels, mean, std, step))
+    known = *static, *forcings
+    return parts + [FieldChannels(stored[f.spec.name], f.channels, *f.scales) for f in known]
 
 
 def arrange_inputs(task: Task, batch: Mapping[str, np.ndarray]) -> np.ndarray:
@@ -118,13 +123,13 @@ def _by_channel(values: ArrayLike, count: int) -> Floats:
 def _describe_inputs(task: Task) -> ChainInputs:
     columns = []
     for field, count, mean, std, _ in _list_inputs(task):
-        fill: ArrayLike = np.nan
+        gaps: ArrayLike = np.nan
         if field.missing:
             order = task.order_of(field.name) if isinstance(task, Rollout) else field.order
-            fill = np.broadcast_to(field.fill_array, field.shape).transpose(order)
+            gaps = np.broadcast_to(field.fill_array, (1, *field.shape))[0].transpose(order)
         thresholds = field.log.thresholds if field.log else 0
         is_promoted = bool(field.log) or field.imputed_as == "float64"
-        columns.append([_by_channel(v, count) for v in (mean, std, fill, thresholds, is_promoted)])
+        columns.append([_by_channel(v, count) for v in (mean, std, gaps, thresholds, is_promoted)])
     center, std, fill, thresholds, is_promoted = np.hstack(columns)
     inputs = ChainInputs(np.arange(len(center)), center, 1 / std, std)
     if not np.isnan(fill).all():
@@ -207,13 +212,13 @@ def _record_point(model: Model, grid: Shape, channels: Sequence[int]) -> PointGr
     Args:
         channels: The channels of each input that the model takes separately.
     """
-    for side in SIDES:
+    for side in SIDES[len(grid)]:
         try:
             first, second = (_record(model, (n,) * len(grid), channels) for n in (side, side + 1))
             if _summarize(first) != _summarize(second):
                 raise _UnsuitableGridError("its rule depends on the size of the grid")
         except _UnsuitableGridError:
-            if side >= max(grid) or side == SIDES[-1]:
+            if side >= max(grid) or side == SIDES[len(grid)][-1]:
                 raise
         else:
             break

@@ -39,7 +39,6 @@ from mpidl.inference.export.c.convolution import (
     GridGraph,
     pad_positions,
 )
-from mpidl.nn.specs import Shape
 
 ANYWHERE = -(1 << 20)  # the position of a constant
 ZERO = -1  # the channel of the constant 0. Other constants have lower numbers.
@@ -126,7 +125,7 @@ class PointGraph(GridGraph):
 
     @property
     def stencils(self) -> list[Stencil]:
-        operations = (step.operation for step in self.list_needed_steps())
+        operations: list[object] = [step.operation for step in self.list_needed_steps()]
         return [operation for operation in operations if isinstance(operation, Stencil)]
 
     def list_modes(self, axis: int) -> set[str]:
@@ -143,7 +142,8 @@ def reduce_to_point(graph: DenseGraph, features: Ids) -> PointGraph:
     """
     steps = graph.list_needed_steps()[1:]
     grid = features.shape[:-1]
-    sizes = [step.operation.size for step in steps if isinstance(step.operation, Convolution)]
+    operations: list[object] = [step.operation for step in steps]
+    sizes = [operation.size for operation in operations if isinstance(operation, Convolution)]
     if any(len(size) != len(grid) for size in sizes):
         raise NotDenseError(f"a convolution does not span the {len(grid)} axes of its grid")
     overhang = (np.max([grid, *sizes], axis=0) - grid + 1) // 2
@@ -240,7 +240,9 @@ class _Reducer:
         self._positions[results] = self._find_position(rows)[:, None]
         constants = operation if isinstance(operation, Scaling) else ()
         keys = np.column_stack([self._channels[rows], *map(np.ravel, constants)])
-        _, distinct, which = np.unique(keys, return_index=True, return_inverse=True, axis=0)
+        _, firsts, groups = np.unique(keys, return_index=True, return_inverse=True, axis=0)
+        # In the order of their first use, the rows do not depend on the values of the weights.
+        distinct, which = np.unique(firsts[groups.ravel()], return_inverse=True)
         parts = np.split(self._join(self._channels[rows[distinct]]), len(operands), axis=1)
         if isinstance(operation, Matmul | Standardization | RowSoftmax):
             channels = point.map_rows(operation, parts[0])
@@ -251,15 +253,15 @@ class _Reducer:
         else:
             assert isinstance(operation, Nonlinearity | Elementary | Binary)
             channels = point.map(operation, *map(np.ravel, parts))
-        self._channels[results] = channels.reshape(len(distinct), -1)[which.ravel()]
+        self._channels[results] = channels.reshape(len(distinct), -1)[which]
 
     def _add_convolution(self, convolution: Convolution, x: Ids, results: Ids) -> None:
-        # The lines through the middle of the operand show how it is padded.
+        # The lines through one point of the operand, which is no zero, show how it is padded.
         positions = self._find_position(x)
-        middle = tuple(count // 2 for count in x.shape[:-1])
+        index = tuple(map(int, np.unravel_index(positions[..., 0].argmax(), x.shape[:-1])))
         lines, windows, result_lines = [], [], []
         for axis, (count, size) in enumerate(zip(self._grid, convolution.size, strict=True)):
-            lines.append(positions[(*middle[:axis], slice(None), *middle[axis + 1 :], axis)])
+            lines.append(positions[(*index[:axis], slice(None), *index[axis + 1 :], axis)])
             first, mode = _find_padding(lines[-1], count)
             start = -((size - count) // 2)
             result_lines.append(np.arange(start, start + size))
@@ -270,7 +272,7 @@ class _Reducer:
         is_zero = (expected == ANYWHERE).any(axis=-1, keepdims=True)
         if (positions != np.where(is_zero, ANYWHERE, expected)).any():
             raise NotDenseError(MIXES_POINTS)
-        channels = self._channels[x[middle]]
+        channels = self._channels[x[index]]
         if (self._channels[x] != np.where(is_zero, ZERO, channels)).any():
             raise NotDenseError(DEPENDS_ON_POSITION)
         mode = windows[-1].mode.replace("circular", "")  # the halo of the inputs is periodic

@@ -139,9 +139,12 @@ class _Recorder(private.TorchDispatchMode):  # type: ignore[misc]
 
     def write(self, tensor: Tensor, ids: Ids | int) -> None:
         if (storage := _find_storage(tensor)) and storage not in self._shadows:
-            count = tensor.untyped_storage().nbytes() // tensor.element_size()
+            count = tensor.untyped_storage().nbytes() // tensor.dtype.to_real().itemsize
             self._shadows[storage] = np.full(count, CONSTANT), tensor
-        if (shadow := self._view_shadow(tensor)) is not None:
+        if storage and tensor.is_complex():  # its real and imaginary parts have other strides
+            marks = self._shadows[storage][0]
+            marks[:] = np.minimum(marks, ids)
+        elif (shadow := self._view_shadow(tensor)) is not None:
             shadow[...] = ids
 
     def read(self, tensor: Tensor) -> Operand:

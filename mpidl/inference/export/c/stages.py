@@ -122,7 +122,7 @@ class StagedCode(NetworkCode):
             [keep.stage, start, keep.channels, planes, C_MODES[keep.mode]]
             for (keep, planes), start in zip(self._planes.items(), starts, strict=False)
         )
-        by_axis = {
+        by_axis: dict[str, Iterable[object]] = {
             "halo": self.halo,
             "trim": graph.trim,
             "overhang": graph.overhang,

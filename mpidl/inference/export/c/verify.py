@@ -116,7 +116,7 @@ def _write_grid_main(prefix: str, graph: PointGraph, grid: Shape) -> str:
     x = np.empty((*grid, len(graph.features)), np.int8)
     y = np.empty((*size, len(graph.outputs)), np.int8)
     first = np.dot(graph.trim, x.strides[:-1])
-    lists = map(format_list, (size, x.strides, y.strides))
+    lists = map(format_list, (tuple(size), x.strides, y.strides))
     return GRID_MAIN % (*lists, x.size, y.size, prefix, first)
 
 
@@ -234,17 +234,16 @@ def _bound(task: Task, outputs: Floats, margin: float) -> list[Floats]:
     shape = task.frame if isinstance(task, Rollout) else task.shape
     outputs = task._select_prediction(outputs).reshape(-1, *shape)
     bounds = [task._to_data_units(outputs + error) for error in (-margin, margin)]
-    if task._target_limits and task._target_limits.sums:
+    if isinstance(task, Regression) and task._target_limits and task._target_limits.sums:
         return _bound_sums(task, task._target_limits, outputs, margin)
     return bounds
 
 
 def _bound_sums(
-    task: Regression | Rollout, limits: LimitProjection, outputs: Floats, margin: float
+    task: Regression, limits: LimitProjection, outputs: Floats, margin: float
 ) -> list[Floats]:
     """Return `_bound` for a task with fixed sums, whose members pass errors on to each other."""
-    denormalize = task._restore_outputs if isinstance(task, Rollout) else task._denormalize
-    ends = [denormalize(outputs + error) for error in (-margin, margin)]
+    ends = [task._denormalize(outputs + error) for error in (-margin, margin)]
     if task._target_log:
         ends = list(map(task._target_log.invert, ends))
     low, high = np.clip(ends, limits.lower, limits.upper)
