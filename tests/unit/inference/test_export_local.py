@@ -10,7 +10,7 @@ import pytest
 import mpidl
 from mpidl import nn
 from mpidl.cli.main import main
-from mpidl.inference.export.c import stages
+from mpidl.inference.export.c import exporter, stages
 from mpidl.models.weights.module import refresh_module
 from tests.support.inference.exported import FORTRAN, build
 from tests.support.inference.exported_grids import (
@@ -141,7 +141,8 @@ def refuse(capsys, source="model.h5"):
     return " ".join(capsys.readouterr().err.split())
 
 
-def test_float32_at_each_size(rng):
+def test_float32_at_each_size(rng, monkeypatch):
+    monkeypatch.setattr(exporter, "MAX_VERIFIED_POINTS", 9)
     layers = [nn.Conv2D(20, 3), nn.Activation("gelu"), nn.Conv2D(OUTPUTS, (1, 5))]
     model, scales = save(layers, (4, 5, INPUTS), "float32")
     command("export model.h5 net.c --input-dtype float32")
@@ -251,23 +252,20 @@ class Net(torch.nn.Module):
 @pytest.mark.ci("two inputs")
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("names", "result"),
+    "result",
     [
-        pytest.param("uv", "self.conv(torch.cat([u * v, v], 1)) - u", id="two inputs"),
-        ("uv", "self.conv(torch.cat([u - v, torch.ones_like(v)], 1)) / (1 + (u * u).sum(1, True))"),
-        ("uv", "F.conv2d(torch.cat([u, v], 1), self.conv.weight, padding='same', dilation=7)"),
-        (
-            "uv",
-            "F.conv2d(F.pad(torch.cat([v, u], 1), [8] * 4, 'reflect'), self.conv.weight, dilation=8)",
-        ),
-        ("uv", "F.conv2d(F.pad(torch.cat([v, u], 1), [16, 0] * 2), self.conv.weight, dilation=8)"),
-        ("uv", "self.conv(u * self.conv.bias[:, None, None]) * v"),
+        pytest.param("self.conv(torch.cat([u * v, v], 1)) - u", id="two inputs"),
+        "self.conv(torch.cat([u - v, torch.ones_like(v)], 1)) / (1 + (u * u).sum(1, True))",
+        "F.conv2d(torch.cat([u, v], 1), self.conv.weight, padding='same', dilation=7)",
+        "F.conv2d(F.pad(torch.cat([v, u], 1), [8] * 4, 'reflect'), self.conv.weight, dilation=8)",
+        "F.conv2d(F.pad(torch.cat([v, u], 1), [16, 0] * 2), self.conv.weight, dilation=8)",
+        "self.conv(u * self.conv.bias[:, None, None]) * v",
     ],
 )
-def test_modules_with_two_inputs(names, result, rng):
-    inputs = {name: rng.normal(size=(12, 10, 11)) for name in names}
+def test_modules_with_two_inputs(result, rng):
+    inputs = {name: rng.normal(size=(12, 10, 11)) for name in "uv"}
     y = rng.normal(size=(12, 10, 11, 2))
-    loaded = train_module(MODULE.format(", ".join(names), result), inputs, y)
+    loaded = train_module(MODULE.format("u, v", result), inputs, y)
     command("export run net.c")
     actual = predict_domain(load_library(), np.stack([x[0] for x in inputs.values()], -1))
     np.testing.assert_allclose(actual, loaded(inputs)[0], atol=1e-12)

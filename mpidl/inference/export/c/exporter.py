@@ -97,20 +97,12 @@ class CSource(Exporter):
         _write_together([self.path, *self.companions], filter(None, [*contents, sources.weights]))
         if known.is_sampled or not known.fields:
             logger.notice(f"the training range {known.note}")
-        calls = f"{prefix}_predict and {prefix}_jacobian"
-        if isinstance(graph := model.chain.graph, PointGraph):
-            halo = graph.measure_halo(graph.outputs).max()
-            calls = (
-                f"{prefix}_predict_subdomain, with a halo of {halo}, and {prefix}_predict_domain"
-            )
         header, module, *weights = (path.name for path in self.companions)
-        loading = (
-            f"; {prefix}_load for {weights[0]} (architecture {sources.architecture})"
-            if weights
-            else ""
-        )
+        calls = _name_calls(prefix, model.chain.graph)
+        if weights:
+            calls += f"; {prefix}_load for {weights[0]} (architecture {sources.architecture})"
         status = f"verified with {compiler}" if compiler else "not verified"
-        return f"{calls}{loading}, declared in {header} and {module}, {status}"
+        return f"{calls}, declared in {header} and {module}, {status}"
 
     def _refuse(self, predictor: Predictor, kind: str, error: NotDenseError) -> ConfigError:
         remedy = f"export it to ONNX, by naming the file {self.path.with_suffix('.onnx')}"
@@ -128,6 +120,7 @@ class CSource(Exporter):
         grid = find_grid(predictor.task)
         axes = _name_axes(predictor.task, grid)
         assert isinstance(chain.graph, PointGraph)
+        # The verification runs on whole samples, without tiles.
         is_large = math.prod(grid) > MAX_VERIFIED_POINTS and not self.samples
         if predictor.spec.tiles or (is_large and not chain.graph.trim.any()):
             side = int(MAX_VERIFIED_POINTS ** (1 / len(grid))) if is_large else max(grid)
@@ -139,6 +132,13 @@ class CSource(Exporter):
         return ExportedModel(chain, inputs, outputs, target_limits, limits, known.describe(), axes)
 
 
+def _name_calls(prefix: str, graph: DenseGraph) -> str:
+    if not isinstance(graph, PointGraph):
+        return f"{prefix}_predict and {prefix}_jacobian"
+    halo = graph.measure_halo(graph.outputs).max()
+    return f"{prefix}_predict_subdomain, with a halo of {halo}, and {prefix}_predict_domain"
+
+
 def _has_kernels(predictor: Predictor) -> bool:
     """Return whether some weights have the three or more axes of a convolution's."""
     return any(len(slot.spec.shape) > 2 for slot in predictor.model.parameters.slots.values())
@@ -147,11 +147,13 @@ def _has_kernels(predictor: Predictor) -> bool:
 def _name_axes(task: Task, grid: Shape) -> list[str]:
     """Return a description of each spatial axis, with the name of its dimension if it is known."""
     spec = task.spec
-    field = spec.gridded_features[0]
+    name, order = spec.gridded_features[0].name, spec.gridded_features[0].order
+    if isinstance(task, Rollout):
+        variable = task.field_groups[0][0]
+        name, order = variable.spec.name, variable.order[1:]
     names = [""] * len(grid)
-    if spec.grids and field.name in spec.grids.layouts:
-        axes = spec.grids.layouts[field.name][0]
-        order = task.order_of(field.name)[1:] if isinstance(task, Rollout) else field.order
+    if spec.grids and name in spec.grids.layouts:
+        axes = spec.grids.layouts[name][0]
         names = [axes[axis].name for axis in order[: len(grid)]]
     pairs = zip(names, grid, strict=True)
     return [f"{quote_for_comment(name) if name else 'an axis'} of {n} points" for name, n in pairs]

@@ -73,13 +73,13 @@ class StagedCode(NetworkCode):
         operation = slot.operation
         if isinstance(operation, Keep):
             ring = f"rings + {list(self._planes).index(operation)}"
-            self.forward.append(f"keep({ring}, at, rows, w[0] + {self._at(slot.operands[0])});")
+            self.forward.append(f"keep({ring}, at, w[0] + {self._at(slot.operands[0])});")
             self._unwritten.remove(operation)
             if all(other.stage != operation.stage for other in self._unwritten):
                 self.forward.append(f"break; case {operation.stage + 1}:")
         elif isinstance(operation, Stencil):
             ring = f"rings + {list(self._planes).index(operation.source)}"
-            arguments = f"{ring}, at, rows, w[0] + {slot.start}"
+            arguments = f"{ring}, at, w[0] + {slot.start}"
             if operation.matmul is None:
                 self.forward.append(f"recall({arguments});")
                 return []
