@@ -201,7 +201,8 @@ def test_init_with_a_land_mask_levels_limits_and_tiles(rng):
     assert '"lon" of 12 points: a halo of 2, periodic' in read_header()
     assert [read_constant(f"IN_{name}") for name in ("T_2", "P", "NU")] == [2, 3, 4]
     fields = {name: data[name].to_numpy()[:1] for name in ("t", "p", "nu")}
-    x = np.stack([*fields["t"][0], fields["p"][0], np.full((10, 12), fields["nu"])], -1)
+    fields["t"] = np.moveaxis(fields["t"], 1, -1)
+    x = np.dstack([fields["t"][0], fields["p"][0], np.full((10, 12), fields["nu"])])
     actual = predict_domain(load_library("gcc -O2 -ffast-math"), x)
     assert np.isnan(x).any() and "at most 100" in read_header()
     np.testing.assert_allclose(actual[..., 0], mpidl.load_model("run")(fields)[0], rtol=1e-3)
