@@ -140,8 +140,10 @@ def _name_calls(prefix: str, graph: DenseGraph) -> str:
 
 
 def _has_kernels(predictor: Predictor) -> bool:
-    """Return whether some weights have the three or more axes of a convolution's."""
-    return any(len(slot.spec.shape) > 2 for slot in predictor.model.parameters.slots.values())
+    """Return whether a model takes fields, and has weights with the axes of a convolution."""
+    slots = predictor.model.parameters.slots.values()
+    takes_fields = any(len(shape) > 1 for shape in predictor.spec.fields.values())
+    return takes_fields and any(len(slot.spec.shape) > 2 for slot in slots)
 
 
 def _name_axes(task: Task, grid: Shape) -> list[str]:
