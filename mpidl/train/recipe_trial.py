@@ -61,6 +61,7 @@ MAX_ERROR, MAX_ERROR_OF_WIN, MAX_ERROR_OF_CLEAR_WIN = 0.01, 0.1, 0.5
 MAX_LINEAR_SHARE = 0.3  # of a linear model's error; without a win, more shows only the noise
 MEDIAN_DEVIATION = 0.6745  # of a normal distribution, in standard deviations
 INPUT_GAIN = 0.8  # ratio of the errors below which inputs lose or gain a logarithm
+PRECISE = 0.05  # error below which a long run does as well without further logarithms of inputs
 UNLEARNED = 0.8  # error of a target that tells nothing about the recipes, as pure round-off does
 
 
@@ -207,7 +208,8 @@ def _try_input_logs(
     task = choose_task(training.manifest, config)
     assert isinstance(task, Regression)
     is_secret = current_operation().encrypted_inputs  # the configuration would list their names
-    if config.data.tensors or is_secret:
+    is_precise = result.find_error(np.ones_like(result.is_learned)).mean() < PRECISE**2
+    if config.data.tensors or is_secret or is_precise:
         return choices, result
     wide = list_logs(task, training.manifest, fit_logs(task, training, {}))
     known = {*wide, *name_target_channels(task)}

@@ -145,6 +145,28 @@ torch.stack(a.unbind(1)[::-1], 1); h * torch.rsqrt(h.pow(2).mean(-1, keepdim=Tru
 """
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("result", ["s.sigmoid()", "(s.sigmoid() + 1e-12).log()", "F.silu(s)"])
+def test_tiny_results_keep_their_relative_precision(result, rng):
+    code = f"""
+import torch
+import torch.nn.functional as F
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear = torch.nn.Linear(1, 1)
+
+    def forward(self, x):
+        s = 5 * x - 12 + 0.01 * self.linear(x)
+        return {result}
+"""
+    x = np.linspace(-2, 2, ROWS)[:, None]
+    loaded = train_module(code, {"x": x}, x, "float32", task={"normalize": False})
+    command("export run net.c")
+    np.testing.assert_allclose(call_from_c(x)[0][0], loaded.predict(x), rtol=1e-4)
+
+
 def train_spellings(rng, parts, dtype="float64"):
     inputs = {"a": rng.normal(size=(ROWS, 3)), "b": rng.normal(size=(ROWS, 1))}
     code = SPELLINGS.format(parts=parts, dtype=dtype)

@@ -56,7 +56,7 @@ def test_init_and_fit_choose_the_scale_of_each_target(monkeypatch):
     command("shard a.csv --feature a --feature b --label radical --label rate --out data")
     command("init data")
     settings = tomllib.loads(Path("run.toml").read_text())
-    assert settings["data"]["log"] == ["rate"] and len(calls) == 6
+    assert settings["data"]["log"] == ["rate"] and len(calls) == 5
     assert settings["model"]["activation"] == "silu"
     options = {"train": {"max_steps": 1}, "output": "run", "verbose": False}
     mpidl.fit(table[["a", "b", "noisy"]], "noisy", **options)

@@ -50,6 +50,13 @@ SCALAR_FUNCTIONS = {
     "sqrt": ("sqrt(v)", "0.5 / sqrt(v)"),
     "tan": ("tan(v)", "1 + tan(v) * tan(v)"),
 }
+# The vector code of these activations has only an absolute precision.
+_SIGMOID = "exp(v < 0 ? v : 0) / (1 + exp(-fabs(v)))"
+_SIGMOID_SLOPE = "exp(-fabs(v)) / pow(1 + exp(-fabs(v)), 2)"
+PRECISE_FUNCTIONS = {
+    "sigmoid": (_SIGMOID, _SIGMOID_SLOPE),
+    "silu": (f"v * {_SIGMOID}", f"{_SIGMOID} + v * {_SIGMOID_SLOPE}"),
+}
 
 
 def format_list(values: Iterable[object]) -> str:
@@ -59,6 +66,16 @@ def format_list(values: Iterable[object]) -> str:
 def _format_address(first: int, stride: int) -> str:
     """Return the address of the point p."""
     return f"{first} + {stride} * p" if stride else str(first)
+
+
+def _find_exposed(layout: RowLayout) -> set[ResultSlot]:
+    """Return the steps whose tiny results matter, because no matmul adds them to larger ones."""
+    exposed = set(layout.find_slots(layout.outputs))
+    for slot in reversed(layout.slots):
+        operation = getattr(slot.operation, "matmul", slot.operation)  # that of a convolution
+        if isinstance(operation, Elementary) or (slot in exposed and type(operation) is not Matmul):
+            exposed.update(*map(layout.find_slots, slot.operands))
+    return exposed
 
 
 class NetworkCode:
@@ -91,6 +108,7 @@ class NetworkCode:
         self._numbers = 0
         self._names: dict[tuple[tuple[int, ...], bytes], str] = {}
         self._kept: dict[ResultSlot, int] = {}
+        self._exposed = _find_exposed(layout)
         for slot in layout.slots[1:]:
             self.backward[:0] = [*self._clear_gradients(slot), *self._write_step(slot)]
         seed = f"for (int k = 0; k < OUTPUTS; k++) g[{self.result} + k] = (real)dy[k];"
@@ -199,8 +217,12 @@ class NetworkCode:
         (x,) = slot.operands
         slopes = _format_address(self._reserve(slot.size), slot.pitch if slot.points > 1 else 0)
         head = f"{slot.points}, {slot.units}, {slopes}"
+        formulas = PRECISE_FUNCTIONS.get(function.name) if slot in self._exposed else None
         if isinstance(function, Elementary) and function.name in SCALAR_FUNCTIONS:
             value, slope = (f.format(function.parameter) for f in SCALAR_FUNCTIONS[function.name])
+            formulas = value, slope
+        if formulas:
+            value, slope = formulas
             self.parts.add("scalar_function")
             self.forward.append(f"SAVE_SCALAR_SLOPES({head}, {self._at(x)}, {slope})")
             self._map(slot, f"{self._at(x)}, {value}", "MAP_SCALARS")
