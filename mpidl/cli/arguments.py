@@ -141,6 +141,14 @@ SameUnits = Annotated[
         text="confirm that a file's unit is another spelling of the expected one, as in mb=hPa",
     ),
 ]
+JoinKey = Annotated[
+    tuple[str, ...],
+    Flag(
+        metavar="COLUMN",
+        text="with --label-files: join by this column alone. Repeat it for a key of several "
+        "columns; write id=sample_id if the label files use another name",
+    ),
+]
 Missing = Annotated[
     Literal["refuse", "mean"],
     Flag(
@@ -164,6 +172,19 @@ def choose_opener(name: str, assignments: Iterable[str]) -> OpenerChoice:
     from mpidl.importers.opener.function import OpenerChoice
 
     return OpenerChoice(name, _split_arguments(assignments))
+
+
+def choose_join(
+    label_files: Sequence[Path], key: tuple[str, ...], *, skips_unmatched: bool
+) -> dict[str, Any]:
+    """Return the arguments of `open_source` for --key and --skip-unmatched."""
+    if not (key or skips_unmatched):
+        return {}
+    if not label_files:
+        option = "--key" if key else "--skip-unmatched"
+        what = f"{option} has no effect without --label-files"
+        raise ConfigError(what, option=option, remedy="add --label-files, or omit it")
+    return {"key": key, "skips_unmatched": skips_unmatched}
 
 
 def _split_arguments(assignments: Iterable[str]) -> dict[str, str]:

@@ -17,12 +17,14 @@ from mpidl.base.log import print_line
 from mpidl.cli.arguments import (
     BackendName,
     DatasetArguments,
+    JoinKey,
     ModelName,
     ModelRanks,
     OpenFunction,
     Plaintext,
     ReadingOptions,
     Recipients,
+    choose_join,
     choose_opener,
     read_dataset_arguments,
 )
@@ -75,6 +77,7 @@ class EvaluateCommand(Command, frozen=True):
     opener: OpenFunction = ""
     label_files: Annotated[tuple[Path, ...], Flag(metavar="PATTERN")] = ()
     skip_unmatched: bool = False
+    key: JoinKey = ()
     trust_held_out: bool = False
 
     def run(self) -> JsonObject:
@@ -152,6 +155,7 @@ def _choose_label_files(args: EvaluateCommand) -> dict[str, Any]:
     from mpidl.importers.common.file_order import expand_patterns
     from mpidl.inference.inputs.samples import is_dataset
 
+    join = choose_join(args.label_files, args.key, skips_unmatched=args.skip_unmatched)
     if not args.label_files:
         return {}
     if not args.data or is_dataset([Path(args.data)]):
@@ -160,7 +164,7 @@ def _choose_label_files(args: EvaluateCommand) -> dict[str, Any]:
     files = tuple(expand_patterns(args.label_files))
     for path in files:
         args.audit.add_data(path)
-    return {"label_files": files, "skips_unmatched": args.skip_unmatched}
+    return {"label_files": files, **join}
 
 
 def _draw(

@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from mpidl.cli.arguments import Missing, ReadingOptions
+from mpidl.cli.arguments import JoinKey, Missing, ReadingOptions, choose_join
 from mpidl.cli.command import Flag, OptionGroup
 from mpidl.options import NotNegative
 
@@ -85,6 +85,7 @@ class SampleFlags(OptionGroup, frozen=True):
     skip_empty: bool = False
     label_files: Annotated[tuple[Path, ...], Flag(metavar="PATTERN")] = ()
     skip_unmatched: bool = False
+    key: JoinKey = ()
 
     def choose(self, reading: ReadingOptions, *, shuffle: bool = False) -> SampleChoice:
         """Return the options of the planner."""
@@ -95,8 +96,7 @@ class SampleFlags(OptionGroup, frozen=True):
         from mpidl.importers.planning.split_choice import SplitChoice
 
         given = reading.for_source()
-        if self.skip_unmatched:
-            given["skips_unmatched"] = True
+        given |= choose_join(self.label_files, self.key, skips_unmatched=self.skip_unmatched)
         selection = ReadingPlan(picks=read_picks(self.sel, self.isel), skips_gaps=self.skip_gaps)
         return SampleChoice(
             features=given.pop("features", ()),

@@ -83,6 +83,7 @@ class Roles:
         only_labels: Whether the features come from other files.
         label_files: The tables whose rows hold the labels of the input tables.
         skips_unmatched: Leave out the inputs and the labels whose keys have no partner.
+        key: The columns by which `label_files` are joined, each as NAME or INPUTS=LABELS.
         is_side: Whether these are only the inputs or only the labels, so that the options may name
             arrays and columns of other files.
         trims: Whether the caller omits samples that `rows` includes.
@@ -116,6 +117,7 @@ class Roles:
     is_side: bool = False
     trims: bool = False
     keeps_bad_cells: bool = False
+    key: tuple[str, ...] = ()
 
     @property
     def label(self) -> str | None:

@@ -2,63 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+import shlex
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.base.messages import list_names
 from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.ranges import Indices
 from mpidl.errors import DataError
-from mpidl.importers.common.file_order import is_sorted
-from mpidl.importers.common.keys import (
-    GAP,
-    KeyCodes,
-    are_distinct,
-    combine_keys,
-    encode_keys,
-    spell_keys,
+from mpidl.importers.common.evidence import (
+    KeyColumns,
+    SharedColumn,
+    combine_columns,
+    find_compound_keys,
+    find_renamed_keys,
 )
+from mpidl.importers.common.file_order import is_sorted
+from mpidl.importers.common.keys import GAP, are_distinct, spell_keys
 
 SKIP_UNMATCHED = "--skip-unmatched"
 SHOWN = 5  # keys in a message
-FILE_NAMES = "the file names"
 _IN_ORDER = f"to pair them in the order in which they are stored, add {BY_POSITION}"
-
-
-@dataclass(frozen=True, eq=False)
-class SharedColumn:
-    """A column that the inputs and the labels both have.
-
-    Attributes:
-        title: Its name in messages, such as "'id'".
-        identifies: Whether its name or type shows that it is a key, as for an id or a time.
-        is_weak: Whether any other key takes precedence, as over the row numbers of pandas.
-        may_be_reset: Whether it is such an index, which a program may have numbered anew.
-    """
-
-    title: str
-    inputs: NDArray[Any]
-    labels: NDArray[Any]
-    identifies: bool = False
-    is_weak: bool = False
-    may_be_reset: bool = False
-
-    @cached_property
-    def codes(self) -> KeyCodes:
-        """The comparable form of the values."""
-        return encode_keys(self.inputs, self.labels)
-
-    @property
-    def is_key(self) -> bool:
-        """Whether its values must agree. Otherwise it may be a quantity before and after a step."""
-        codes = self.codes
-        if self.identifies or codes.is_permutation:
-            return True
-        return any(map(are_distinct, codes)) and codes.mostly_match
+_SPLIT_FOLDER = re.compile(r"(?i)(?:^|[/\\])(train|test|val)[a-z]*[/\\][^/\\]*$")
 
 
 class JoinSide(NamedTuple):
@@ -68,11 +38,13 @@ class JoinSide(NamedTuple):
         where: Their name in messages.
         files: The name of each file, or of each sample if the format names them.
         rows: The number of samples for each of `files`.
+        columns: Its columns, among which a key is sought.
     """
 
     where: str
     files: Sequence[str]
     rows: Sequence[int]
+    columns: KeyColumns
 
     @property
     def is_list(self) -> bool:
@@ -102,15 +74,20 @@ class RowJoin:
     Attributes:
         by_position: Ignore all keys and names.
         skips_unmatched: Leave out the samples without a partner; None if no option does that.
+        key: The values of --key.
     """
 
     inputs: JoinSide
     labels: JoinSide
     by_position: bool = False
     skips_unmatched: bool | None = None
+    key: Sequence[str] = ()
 
-    def pair(self, columns: Sequence[SharedColumn]) -> RowPairs:
-        """Return the pairs of rows.
+    def pair(self, shared: Sequence[SharedColumn]) -> RowPairs:
+        """Return the pairs of rows, on which all evidence that no other outranks must agree.
+
+        Args:
+            shared: The columns that both sides have, or that name the files of the other side.
 
         Raises:
             DataError: A key is repeated, has no partner or contradicts another key; or there is no
@@ -119,115 +96,134 @@ class RowJoin:
         if self.by_position:
             self._require_equal_lengths()
             return RowPairs()
-        keys = self._choose_keys(columns)
-        is_aligned = all(key.codes.is_aligned for key in keys)
-        unique = sorted((key for key in keys if key.codes.is_unique), key=lambda k: -k.codes.shared)
-        if unique and (unique[0].identifies or not is_aligned):
-            self._reject_reset_index(unique[0])
-            return self._join(unique[:1], keys)
-        if is_aligned:
-            return self._pair_files()._replace(keys=keys)
-        if not combine_keys([key.codes for key in keys]).is_unique and self._has_two_lists:
-            files = self._compare_files()
-            sides = zip(files.codes, (self.inputs, self.labels), strict=True)
-            ours, theirs = (np.repeat(codes, side.rows) for codes, side in sides)
-            keys = [*keys, SharedColumn(FILE_NAMES, ours, theirs)]
-        return self._join(keys, keys)
+        if self.key:
+            return self._join(combine_columns([self._read_key(each, shared) for each in self.key]))
+        evidence = [column for column in shared if not column.is_quantity]
+        repeated = [c for c in evidence if not (c.is_weak or (c.is_key and c.codes.is_unique))]
+        if not any(c.identifies and c.codes.is_unique and not c.running_sides for c in evidence):
+            evidence += find_renamed_keys(self.inputs.columns, self.labels.columns)
+        if not all(column.codes.is_aligned for column in evidence):
+            evidence += find_compound_keys(repeated)
+        differing = [column for column in evidence if not column.codes.is_aligned]
+        if unique := [column for column in evidence if column.is_key and column.codes.is_unique]:
+            key = min(unique, key=lambda column: column.rank)
+            if key.identifies or differing or not (self._has_two_lists or key.running_sides):
+                self._reject_doubtful(key)
+                return self._join(key, [other for other in evidence if not key.outranks(other)])
+        if self.inputs.is_list and self.labels.is_list:  # their names pair them, not their position
+            differing = [each for each in differing if each.is_key or each.codes.is_permutation]
+        if not differing:
+            return self._pair_files()._replace(keys=evidence)
+        if self._has_two_lists:
+            files = self._compare_files().codes
+            sides = zip(files, (self.inputs, self.labels), strict=True)
+            repeated.append(SharedColumn("", *(np.repeat(codes, s.rows) for codes, s in sides)))
+        keys = find_compound_keys(repeated) or [combine_columns(repeated or differing)]
+        return self._join(keys[0], keys)
 
-    def _reject_reset_index(self, key: SharedColumn) -> None:
-        if key.may_be_reset and key.codes.is_permutation and not key.codes.is_aligned:
-            rows = np.arange(len(key.inputs))
-            if any(np.array_equal(codes, rows) for codes in key.codes):
-                raise self._error(
-                    f"only one of the files is sorted by {key.title}, which may be a key, or row "
-                    "numbers that were assigned after a shuffle",
-                    f"to join by it, add --read {key.title}=id; {_IN_ORDER}",
-                )
+    def _read_key(self, argument: str, shared: Sequence[SharedColumn]) -> SharedColumn:
+        """Return the columns that a value of --key names: NAME, or INPUTS=LABELS."""
+        if column := next((each for each in shared if each.name == argument), None):
+            return column
+        name, _, partner = argument.partition("=")
+        values = []
+        for side, wanted in (self.inputs, name), (self.labels, partner or name):
+            cells = side.columns.read(wanted) if wanted in side.columns.names else None
+            values.append(np.array(side.files, object) if cells is None and side.is_list else cells)
+            if values[-1] is None:
+                what = f"has no column {wanted!r} for --key, only {list_names(side.columns.names)}"
+                remedy = "name one column in each --key; if its names differ, write --key id=sample"
+                raise DataError(what, file=side.where, option="--key", remedy=remedy)
+        return SharedColumn(name, *values, partner=partner)
 
-    @staticmethod
-    def _choose_keys(columns: Sequence[SharedColumn]) -> list[SharedColumn]:
-        keys = [column for column in columns if column.is_key]
-        strong = [key for key in keys if not key.is_weak]
-        if any(key.identifies and key.codes.is_unique for key in strong):
-            return [key for key in strong if key.identifies or key.codes.is_permutation]
-        return strong if any(not key.codes.is_aligned for key in strong) else keys
+    def _reject_doubtful(self, key: SharedColumn) -> None:
+        """Reject a key whose values may match by chance."""
+        ours, theirs = (spell_keys(values[:1])[0] for values in (key.inputs, key.labels))
+        splits = {found[1].lower() for found in map(_SPLIT_FOLDER.search, (ours, theirs)) if found}
+        is_shuffled = key.codes.is_permutation and not key.codes.is_aligned
+        if len(splits) > 1 and key.match:
+            what = f"{key.title} names files of another split: {theirs} is not beside {ours}"
+        elif key.may_be_reset and is_shuffled and (key.running_sides or key.partner):
+            what = f"{key.title} may be a key, or row numbers that were assigned after a shuffle"
+        else:
+            return
+        raise self._error(what, self._advise(key))
 
-    def _join(self, keys: Sequence[SharedColumn], checked: Sequence[SharedColumn]) -> RowPairs:
-        """Join on the combination of `keys`, and require that the `checked` columns then agree."""
-        title = " and ".join(key.title for key in keys)
-        codes = keys[0].codes if len(keys) == 1 else combine_keys([key.codes for key in keys])
+    def _join(self, key: SharedColumn, checked: Sequence[SharedColumn] = ()) -> RowPairs:
+        """Join on `key`, and require that the `checked` columns then agree."""
+        codes = key.codes
         if not codes.is_unique:
-            raise self._explain_repeats(keys, codes, title)
+            raise self._explain_repeats(key)
         rows = np.full(max(each.max(initial=0) for each in codes) + 1, GAP)
         rows[codes.labels] = np.arange(len(codes.labels))
         partners = rows[codes.inputs]
         kept = np.flatnonzero(partners != GAP)
         partners = partners[kept]
-        notes = []
-        if unmatched := self._describe_unmatched(keys, kept, partners):
-            if not (self.skips_unmatched and len(kept)):
-                raise self._explain_unmatched(keys, title, unmatched, has_matches=bool(len(kept)))
-            notes.append(f"skipped the samples without a partner by {title}: {unmatched}")
         for other in checked:
             wrong = np.flatnonzero(other.codes.inputs[kept] != other.codes.labels[partners])[:1]
             if len(wrong):
-                ours = spell_keys(other.inputs[kept[wrong]])[0]
-                theirs = spell_keys(other.labels[partners[wrong]])[0]
+                ours, theirs = _show_pairs(other, kept[wrong], partners[wrong])
                 raise self._error(
-                    f"the keys contradict each other: rows that {title} pairs have {ours!r} and "
-                    f"{theirs!r} in {other.title}",
-                    f"remove or correct the wrong column; {_IN_ORDER}",
+                    f"the keys contradict each other: rows that {key.title} pairs have "
+                    f"{ours[0]!r} and {theirs[0]!r} in {other.title}",
+                    self._advise(key, *[other] * other.codes.is_unique),
                 )
+        unmatched = ", and ".join(_describe_unmatched(key, kept, partners))
+        if unmatched and not (self.skips_unmatched and len(kept)):
+            raise self._explain_unmatched(key, unmatched, has_matches=bool(len(kept)))
+        ends = np.unique(np.arange(len(kept))[[0, -1] if len(kept) else []])
+        shown = zip(*_show_pairs(key, kept[ends], partners[ends]), ends, strict=True)
+        examples = [
+            f"{a} (row {kept[n] + 1}) with {b} (row {partners[n] + 1})" for a, b, n in shown
+        ]
+        notes = [f"paired the samples by {key.title}, such as {' and '.join(examples)}"]
+        if unmatched:
+            notes.append(f"skipped the samples without a partner by {key.title}: {unmatched}")
+        keys = [column for each in (key, *checked) for column in each.columns]
         if codes.is_aligned:
-            return RowPairs(keys=checked)
-        notes.insert(0, f"joined the labels to the inputs by {title}")
-        return RowPairs(kept if len(kept) < len(codes.inputs) else None, partners, checked, notes)
+            return RowPairs(keys=keys, notes=notes if self._has_options else ())
+        return RowPairs(kept if len(kept) < len(codes.inputs) else None, partners, keys, notes)
 
-    def _describe_unmatched(
-        self, keys: Sequence[SharedColumn], kept: Indices, partners: Indices
-    ) -> str:
-        sides = (
-            ("input(s) have no label", [key.inputs for key in keys], kept),
-            ("label(s) have no input", [key.labels for key in keys], partners),
-        )
-        texts = []
-        for what, columns, matched in sides:
-            if len(rows := np.delete(np.arange(len(columns[0])), matched)):
-                more = ", ..." * (len(rows) > SHOWN)
-                texts.append(f"{len(rows):,} {what} ({_show(columns, rows[:SHOWN])}{more})")
-        return ", and ".join(texts)
+    @property
+    def _has_options(self) -> bool:
+        """Whether the files come from --label-files, and are not merely merged."""
+        return self.skips_unmatched is not None
+
+    def _advise(self, *keys: SharedColumn) -> str:
+        """Return the remedy that offers these keys, or any other, and the position."""
+        options = [" ".join(f"--key {shlex.quote(name)}" for name in k.arguments) for k in keys]
+        choice = f"to name the key, add {', or '.join(options) or '--key COLUMN'}"
+        return f"{choice if self._has_options else 'correct the files'}; {_IN_ORDER}"
 
     def _explain_unmatched(
-        self, keys: Sequence[SharedColumn], title: str, unmatched: str, *, has_matches: bool
+        self, key: SharedColumn, unmatched: str, *, has_matches: bool
     ) -> DataError:
-        what = f"does not have the same values of {title} as {self.inputs.where}: {unmatched}"
-        if title == FILE_NAMES:
+        what = f"does not have the same values of {key.title} as {self.inputs.where}: {unmatched}"
+        if not key.name:
             what = f"the names do not match those of {self.inputs.where}: {unmatched}"
-        remedies = [_IN_ORDER]
-        if has_matches and self.skips_unmatched is not None:
+        remedies = [self._advise() if key.name else _IN_ORDER]
+        if has_matches and self._has_options:
             remedies.insert(0, f"to keep only the matches, add {SKIP_UNMATCHED}")
-        for key in keys:
-            are_times = key.inputs.dtype.kind == key.labels.dtype.kind == "M"
-            if are_times and key.inputs.shape == key.labels.shape:
-                leads = np.unique(key.labels - key.inputs)
+        for column in key.columns:
+            are_times = column.inputs.dtype.kind == column.labels.dtype.kind == "M"
+            if are_times and column.inputs.shape == column.labels.shape:
+                leads = np.unique(column.labels - column.inputs)
                 if len(leads) == 1 and leads[0]:
                     lead = abs(leads[0]).astype("m8[us]").item()
                     what += f". Each label is {lead} from its input, as in a forecast"
-                    remedies.reverse()
+                    remedies = [_IN_ORDER, *remedies[:-1]]
         return self._error(what, "; ".join(remedies))
 
-    def _explain_repeats(
-        self, keys: Sequence[SharedColumn], codes: KeyCodes, title: str
-    ) -> DataError:
-        is_input = not are_distinct(codes.inputs)
-        values = codes.inputs if is_input else codes.labels
+    def _explain_repeats(self, key: SharedColumn) -> DataError:
+        is_input = not are_distinct(key.codes.inputs)
+        values = key.codes.inputs if is_input else key.codes.labels
         row = np.flatnonzero((values == GAP) | (np.bincount(values - GAP)[values - GAP] > 1))[:1]
-        key = _show([each.inputs if is_input else each.labels for each in keys], row)
+        value = _show([each.inputs if is_input else each.labels for each in key.columns], row)[0]
         where = self.inputs.where if is_input else self.labels.where
-        problem = f"has {key} several times" if key else "has a row without a value"
+        problem = f"has {value} several times" if value else "has a row without a value"
         return self._error(
-            f"the rows differ in {title}, but cannot be joined by it: {where} {problem}",
-            f"give each sample its own key in both files; {_IN_ORDER}",
+            f"the rows differ in {key.title}, but cannot be joined by it: {where} {problem}",
+            f"give each sample its own key in both files; {self._advise()}",
         )
 
     @property
@@ -236,7 +232,7 @@ class RowJoin:
 
     def _compare_files(self) -> SharedColumn:
         ours, theirs = (np.array(side.files, object) for side in (self.inputs, self.labels))
-        return SharedColumn(FILE_NAMES, ours, theirs)
+        return SharedColumn("", ours, theirs)
 
     def _pair_files(self) -> RowPairs:
         """Pair the files by their names, and their rows by position."""
@@ -244,7 +240,7 @@ class RowJoin:
         if not self._has_two_lists:
             self._require_known_order()
             self._require_equal_lengths()
-            return RowPairs()
+            return RowPairs(notes=["paired the samples by position"] * self._has_options)
         files = self._compare_files()
         is_split_otherwise = len(inputs.files) != len(labels.files) and not (
             inputs.is_list or labels.is_list
@@ -256,7 +252,7 @@ class RowJoin:
         ):
             self._require_equal_lengths()
             return RowPairs(notes=[f"the files are paired as given: {self._describe_order()}"])
-        pairs = self._join([files], [])
+        pairs = self._join(files)
         if pairs.labels is not None and not (is_sorted(inputs.files) and is_sorted(labels.files)):
             raise self._error(
                 f"the given order pairs {self._describe_order()}, but the names do not",
@@ -310,9 +306,24 @@ class RowJoin:
         return DataError(what, file=self.labels.where, remedy=remedy)
 
 
-def _show(columns: Sequence[NDArray[Any]], rows: Indices) -> str:
+def _show(columns: Sequence[NDArray[Any]], rows: Indices) -> list[str]:
     keys = zip(*(spell_keys(column[rows]) for column in columns), strict=True)
-    return ", ".join("/".join(parts)[:80] for parts in keys)
+    return ["/".join(parts)[-80:] for parts in keys]
+
+
+def _show_pairs(key: SharedColumn, ours: Indices, theirs: Indices) -> tuple[list[str], list[str]]:
+    inputs, labels = zip(*((column.inputs, column.labels) for column in key.columns), strict=True)
+    return _show(inputs, ours), _show(labels, theirs)
+
+
+def _describe_unmatched(key: SharedColumn, kept: Indices, partners: Indices) -> Iterator[str]:
+    ours = np.delete(np.arange(len(key.inputs)), kept)
+    theirs = np.delete(np.arange(len(key.labels)), partners)
+    problems = "input(s) have no label", "label(s) have no input"
+    shown = _show_pairs(key, ours[:SHOWN], theirs[:SHOWN])
+    for rows, what, values in zip((ours, theirs), problems, shown, strict=True):
+        if len(rows):
+            yield f"{len(rows):,} {what} ({', '.join(values)}{', ...' * (len(rows) > SHOWN)})"
 
 
 def _list_rows(lengths: Sequence[int], files: Indices) -> Indices:

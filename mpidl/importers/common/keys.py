@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
+from enum import IntEnum
 from functools import partial
-from itertools import takewhile
+from itertools import product, takewhile
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,6 +21,17 @@ _FOLDERS = 3  # trailing parts of a path that may identify a file
 _SUFFIX = re.compile(r"(?<=.)\.[a-z]\w{0,5}(\.(gz|bz2|xz|zst))?\Z")
 _WORDS = re.compile(r"[1-9][0-9]*|0(?![0-9])|[^\W\d_]+")
 Texts = Sequence[str]
+
+
+class Match(IntEnum):
+    """How much of their spelling two keys must ignore to match."""
+
+    EXACT = 0  # only case, leading zeros and rounding
+    NAME = 1  # the folder
+    STEM = 2  # the suffix too
+    PARTIAL = 3  # most keys have no partner in any spelling
+    NUMBERS = 4  # all but the parts that vary
+    CHANCE = 5  # and most numbers repeat
 
 
 class KeyCodes(NamedTuple):
@@ -63,14 +75,26 @@ def _count(codes: Indices) -> int:
     return int(np.count_nonzero(np.bincount(codes[codes > GAP])))
 
 
-def encode_keys(inputs: NDArray[Any], labels: NDArray[Any]) -> KeyCodes:
-    """Return the codes of two vectors of numbers, times or strings."""
+def is_running(keys: NDArray[Any]) -> bool:
+    """Return whether keys count the rows from 0 or 1, judging by up to 1,000 of them."""
+    rows = np.arange(0, len(keys), 1 + len(keys) // 1000)
+    return any(spell_keys(keys[rows]) == spell_keys(rows + start) for start in (0, 1))
+
+
+def encode_keys(
+    inputs: NDArray[Any], labels: NDArray[Any], *, ignores_words: bool = False
+) -> tuple[KeyCodes, Match]:
+    """Return the codes of two vectors of numbers, times or strings.
+
+    Args:
+        ignores_words: Let x_7 match y_7, as in two lists of files.
+    """
     kinds = {inputs.dtype.kind, labels.dtype.kind}
     if kinds <= {*"iub"} or kinds == {"M"}:
-        return _encode_exactly(inputs, labels)
+        return _encode_exactly(inputs, labels), Match.EXACT
     if kinds <= {*"iubf"}:
-        return _encode_floats(inputs.astype(np.float64), labels.astype(np.float64))
-    return _encode_texts(spell_keys(inputs), spell_keys(labels))
+        return _encode_floats(inputs.astype(np.float64), labels.astype(np.float64)), Match.EXACT
+    return _encode_texts(spell_keys(inputs), spell_keys(labels), ignores_words)
 
 
 def combine_keys(columns: Sequence[KeyCodes]) -> KeyCodes:
@@ -118,6 +142,8 @@ def _encode_floats(inputs: NDArray[np.float64], labels: NDArray[np.float64]) -> 
     is_close &= (distinct[1:] % 1 != 0) | (distinct[:-1] % 1 != 0)
     neighbors = np.pad(steps, 1, constant_values=np.inf)
     is_close &= ~(4 * steps >= np.fmin(neighbors[:-2], neighbors[2:]))
+    low, high = distinct[:-1][is_close], distinct[1:][is_close]
+    is_close[is_close] = _rounds_to(low, high) | _rounds_to(high, low)
     codes = np.cumsum(np.append(False, ~is_close))[codes]
     if (values % 1 > 0).any() and _is_rounded_copy(inputs, labels):  # also of close values
         codes[len(inputs) :] = codes[: len(inputs)]
@@ -125,27 +151,42 @@ def _encode_floats(inputs: NDArray[np.float64], labels: NDArray[np.float64]) -> 
     return KeyCodes(*np.split(codes, [len(inputs)]))
 
 
+def _rounds_to(fine: NDArray[np.float64], coarse: NDArray[np.float64]) -> NDArray[np.bool_]:
+    """Return which values become their counterparts in float32, or with fewer digits."""
+    with np.errstate(all="ignore"):
+        single = fine.astype(np.float32)
+        scale = 10 ** np.floor(np.log10(np.abs(fine)))
+        forms = [np.round(fine / scale, digits) * scale for digits in range(4, 13)]
+    forms += [single, single.astype(str).astype(np.float64)]
+    return np.any([np.isclose(form, coarse, 1e-14, 0) for form in forms], axis=0)
+
+
 def _is_rounded_copy(inputs: NDArray[np.float64], labels: NDArray[np.float64]) -> bool:
-    """Return whether two vectors differ by much less than a shuffle would make them."""
+    """Return whether one vector has, in each row, its value that is nearest to the other's."""
     if len(inputs) != len(labels) or not np.allclose(inputs, labels, ROUNDING, 0, equal_nan=True):
         return False
-    spread = np.ptp(inputs[np.isfinite(inputs)])
-    return bool(
-        np.nanmax(np.abs(inputs - labels)) <= spread / (4 * len(inputs)) + ROUNDING * spread
-    )
+    inputs, labels = inputs[np.isfinite(inputs)], labels[np.isfinite(inputs)]
+    errors = np.abs(inputs - labels)
+    for fine, coarse in (inputs, labels), (labels, inputs):
+        grid = np.concatenate([[-np.inf], np.unique(coarse), [np.inf]])
+        above = grid.searchsorted(fine)
+        nearest = np.minimum(grid[above] - fine, fine - grid[above - 1])
+        is_far = errors > nearest  # both vectors may have been rounded
+        if _rounds_to(fine[is_far], coarse[is_far]).all():
+            return bool(errors.max() <= np.ptp(inputs) * (0.25 / len(inputs) + ROUNDING))
+    return False
 
 
-def _encode_texts(inputs: Texts, labels: Texts) -> KeyCodes:
+def _encode_texts(inputs: Texts, labels: Texts, ignores_words: bool) -> tuple[KeyCodes, Match]:
     """Return the codes of the strictest spelling in which the most keys have a partner."""
-    best = _number(inputs, labels)
+    best, match = _number(inputs, labels), Match.EXACT
     counts = [_count(codes) for codes in best]
-    for ours, theirs in _list_spellings(inputs, labels) if best.shared < min(counts) else ():
-        codes = _number(ours, theirs)
+    spellings = _list_spellings(inputs, labels, ignores_words)
+    while best.shared < min(counts) and (spelling := next(spellings, None)):
+        codes = _number(*spelling[1:])
         if codes.shared > best.shared and [_count(each) for each in codes] == counts:
-            best = codes
-        if best.shared == min(counts):
-            break
-    return best
+            best, match = codes, spelling[0]
+    return best, match
 
 
 def _number(inputs: Sequence[Hashable], labels: Sequence[Hashable]) -> KeyCodes:
@@ -158,21 +199,31 @@ def _number(inputs: Sequence[Hashable], labels: Sequence[Hashable]) -> KeyCodes:
 
 
 def _list_spellings(
-    inputs: Texts, labels: Texts
-) -> Iterator[tuple[Sequence[Hashable], Sequence[Hashable]]]:
+    inputs: Texts, labels: Texts, ignores_words: bool
+) -> Iterator[tuple[Match, Sequence[Hashable], Sequence[Hashable]]]:
     """Yield both lists in forms that ignore more and more of their spelling."""
-    forms: list[Callable[[str], Hashable]] = [_canonical]
+    yield Match.EXACT, list(map(_canonical, inputs)), list(map(_canonical, labels))
     if any(mark in text for text in (*inputs[:9], *labels[:9]) for mark in "./\\"):
-        for depth in range(_FOLDERS, 0, -1):
-            forms += [partial(_path_end, depth=depth, suffix=keeps) for keeps in (True, False)]
-    for form in forms:
-        yield list(map(form, inputs)), list(map(form, labels))
+        for match, depth in product((Match.NAME, Match.STEM), range(_FOLDERS, 0, -1)):
+            form = partial(_path_end, depth=depth, suffix=match == Match.NAME)
+            yield match, list(map(form, inputs)), list(map(form, labels))
+    fewer, more = sorted(map(_find_fixed_words, (inputs, labels)), key=len)
+    if not (ignores_words or fewer <= more):  # test_7 is not train_7
+        return
     ours, titles = _find_varying_parts(inputs)
     theirs, wanted = _find_varying_parts(labels)
     if titles and sorted(set(titles)) == sorted(titles) == sorted(wanted):
         # x_run1_seed2.h5 matches y_seed2_run1.h5
         ours = [tuple(key[titles.index(title)] for title in wanted) for key in ours]
-    yield ours, theirs
+    yield Match.NUMBERS, ours, theirs
+
+
+def _find_fixed_words(names: Texts) -> set[str]:
+    """Return the words that all names have, in the parts of their paths that differ."""
+    paths = [re.split(r"[/\\]", _SUFFIX.sub("", name.casefold())) for name in names if name]
+    same = set(paths[0]).intersection(*paths) if len(paths) > 1 else set()
+    words = [set(_WORDS.findall(" ".join(set(path) - same))) for path in paths]
+    return set.intersection(*words) if words else set()
 
 
 def _canonical(text: str) -> Hashable:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +22,9 @@ from mpidl.data.sources.layout.places import PLACE_NAMES, is_id_name, is_run_nam
 from mpidl.data.sources.selection import reordered, subset
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import DataError
-from mpidl.importers.common.join import JoinSide, RowJoin, SharedColumn
+from mpidl.importers.common.evidence import KeyColumns, SharedColumn
+from mpidl.importers.common.join import JoinSide, RowJoin
+from mpidl.importers.common.keys import Match, is_running, spell_keys
 from mpidl.importers.common.row_ids import is_particle_id
 
 SMALL_SAMPLE = 1 << 12  # bytes; shuffled samples up to this size are reordered in memory
@@ -79,6 +83,7 @@ def pair_rows(
     *,
     by_position: bool = False,
     skips_unmatched: bool | None = None,
+    key: Sequence[str] = (),
 ) -> tuple[Source, Source]:
     """Return two sources with the same samples, in the order of the first; see `RowJoin`.
 
@@ -91,10 +96,10 @@ def pair_rows(
     if not (by_position or _label_each_other(*sides)):
         columns += _compare_coordinates(ours, theirs)
         columns += _compare_columns(ours, theirs)
-        columns += _compare_with_files(sides[0], theirs) if not sides[1].is_list else []
-        swapped = _compare_with_files(sides[1], ours) if not sides[0].is_list else []
+        columns += _compare_with_files(*sides) if not sides[1].is_list else []
+        swapped = _compare_with_files(*sides[::-1]) if not sides[0].is_list else []
         columns += [replace(each, inputs=each.labels, labels=each.inputs) for each in swapped]
-    pairs = RowJoin(*sides, by_position, skips_unmatched).pair(columns)
+    pairs = RowJoin(*sides, by_position, skips_unmatched, key).pair(columns)
     return _with_rows(ours, pairs.inputs), _with_rows(theirs, pairs.labels).with_notes(pairs.notes)
 
 
@@ -104,14 +109,18 @@ def _label_each_other(inputs: JoinSide, labels: JoinSide) -> bool:
 
 def _describe_side(where: str, source: Source) -> JoinSide:
     places = source.places
+    read = partial(_read_key_column, source)
+    rows = _find_rows(source)
+    names = [*_list_columns(source), *([rows.name] if rows else [])]
+    columns = KeyColumns(names, read, partial(_identifies, source))
     if source.keys and not (places and places.columns):
-        return JoinSide(where, list(source.keys), [1] * source.samples)
+        return JoinSide(where, list(source.keys), [1] * source.samples, columns)
     if places is None or places.blocks.starts[-1] != source.samples:
-        return JoinSide(where, [where], [source.samples])
+        return JoinSide(where, [where], [source.samples], columns)
     blocks = places.blocks
     numbers = range(blocks.rows.length)
     files = ["/".join(filter(None, (blocks.file(n), blocks.group(n)))) for n in numbers]
-    return JoinSide(where, files, np.diff(blocks.starts).tolist())
+    return JoinSide(where, files, np.diff(blocks.starts).tolist(), columns)
 
 
 def _find_rows(source: Source) -> _Rows | None:
@@ -132,12 +141,9 @@ def _compare_coordinates(inputs: Source, labels: Source) -> Iterator[SharedColum
         second[order] = first
     if ours.times.calendar and theirs.times.calendar:
         first, second = (np.round(seconds * 1e3).astype("M8[ms]") for seconds in (first, second))
-    is_counter = not ours.is_time and any(
-        np.array_equal(first, np.arange(len(first)) + start) for start in (0, 1)
-    )
-    is_weak = is_counter and np.array_equal(first, second)
+    is_weak = not ours.is_time and is_running(first) and np.array_equal(first, second)
     is_index = ours.name == "index" and not _identifies(inputs, ours.name)
-    yield SharedColumn(repr(ours.name), first, second, not is_weak, is_weak, is_index)
+    yield SharedColumn(ours.name, first, second, not is_weak, is_weak, is_index)
 
 
 def _list_columns(source: Source) -> list[str]:
@@ -161,6 +167,14 @@ def _read_column(source: Source, name: str) -> NDArray[Any] | None:
     return None
 
 
+def _read_key_column(source: Source, name: str) -> NDArray[Any] | None:
+    rows = _find_rows(source)
+    if rows is None or rows.name != name:
+        return _read_column(source, name)
+    values = rows.times.values
+    return np.round(values * 1e3).astype("M8[ms]") if rows.times.calendar else values
+
+
 def _identifies(source: Source, name: str) -> bool:
     plan = source.plan or OPEN
     is_named = is_particle_id(name) or is_run_name(name)
@@ -177,22 +191,29 @@ def _compare_columns(inputs: Source, labels: Source) -> Iterator[SharedColumn]:
         second = None if first is None else _read_column(labels, theirs.get(key, name))
         if first is not None and second is not None:
             identifies = _identifies(inputs, name) or _identifies(labels, name)
-            yield SharedColumn(repr(name), first, second, identifies)
+            is_index = name == "index" and not identifies
+            yield SharedColumn(name, first, second, identifies, is_index, is_index)
 
 
-def _compare_with_files(files: JoinSide, table: Source) -> list[SharedColumn]:
-    """Return the column of a table, or the array, that names the files of the other side."""
+def _compare_with_files(files: JoinSide, table: JoinSide) -> Iterator[SharedColumn]:
+    """Yield the columns of a table, or the arrays, that name the files of the other side."""
     names = np.array(files.files, object)
-    candidates = []
-    for name in _list_columns(table) if files.is_list else ():
-        if (values := _read_column(table, name)) is not None and name:
-            column = SharedColumn(repr(name), names, values, identifies=True)
-            # Numbers match those in the names by chance, if they count the rows.
-            is_id = _identifies(table, name) or is_id_name(name)
-            is_text = not all(str(value).strip().isdigit() for value in values[:9])
-            if column.codes.shared and (is_id or is_text or _has_numbers_as_names(files)):
-                candidates += [column] if column.codes.mostly_match or is_text else []
-    return sorted(candidates, key=lambda column: -column.codes.shared)[:1]
+    suffix = PurePath(names[0]).suffix.casefold()
+    for name in filter(None, table.columns.names) if files.is_list else ():
+        if (values := table.columns.read(name)) is None or values.dtype.kind == "M":
+            continue
+        column = SharedColumn(name, names, values, identifies=True)
+        texts = spell_keys(values[:9])
+        if not all(map(str.isdigit, texts)):
+            if column.codes.shared or (suffix and texts[0].casefold().endswith(suffix)):
+                yield (
+                    column if column.codes.mostly_match else replace(column, at_best=Match.PARTIAL)
+                )
+        # Numbers match those in the names by chance, if they count the rows.
+        elif table.columns.identifies(name) or is_id_name(name) or _has_numbers_as_names(files):
+            is_repeated = len(np.unique(column.codes.labels)) < 0.8 * len(values)
+            if column.codes.mostly_match:
+                yield replace(column, at_best=Match.CHANCE if is_repeated else Match.NUMBERS)
 
 
 def _has_numbers_as_names(files: JoinSide) -> bool:

@@ -39,12 +39,7 @@ def open_with_labels(open_side: OpenSide, request: ReadRequest) -> Source:
     side = side.with_roles(features=(), labels=tuple(names), known={}, only_labels=True)
     labels = open_side(replace(side, paths=label_files), paths)
     with together(request.context, "pairing the files"):
-        paired = pair_sources(
-            (paths, inputs),
-            (label_files, labels),
-            by_position=roles.by_position,
-            skips_unmatched=roles.skips_unmatched,
-        )
+        paired = pair_sources((paths, inputs), (label_files, labels), roles)
         reject_unknown_names(paired, name_files([*paths, *label_files]))
         paired = report_joined(keeping_first(paired))
         blocked = find_moved_blocked_axes(paired)

@@ -23,7 +23,14 @@ from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.selection import without_fields
-from mpidl.data.sources.source import Source, drop_known_names, name_files, read_column, read_values
+from mpidl.data.sources.source import (
+    Roles,
+    Source,
+    drop_known_names,
+    name_files,
+    read_column,
+    read_values,
+)
 from mpidl.errors import DataError
 from mpidl.importers.common.pairing import pair_rows
 
@@ -98,18 +105,19 @@ def merge_sources(
 def pair_sources(
     inputs: tuple[Sequence[Path], Source],
     labels: tuple[Sequence[Path], Source],
-    *,
-    by_position: bool,
-    skips_unmatched: bool,
+    roles: Roles,
 ) -> Source:
     """Return the features of one source with the labels of another; NAME_label if names clash.
 
     Raises:
         DataError: The files do not pair up.
     """
+    by_position = roles.by_position
     if not (_is_static(inputs[1]) or _is_static(labels[1])):
         sides = ((name_files(paths), source) for paths, source in (inputs, labels))
-        ours, theirs = pair_rows(*sides, by_position=by_position, skips_unmatched=skips_unmatched)
+        ours, theirs = pair_rows(
+            *sides, by_position=by_position, skips_unmatched=roles.skips_unmatched, key=roles.key
+        )
         inputs, labels = (inputs[0], ours), (labels[0], theirs)
     features = without_fields(inputs[1], inputs[1].labels)
     kept = (name for name, field in labels[1].fields.items() if field.role == "label")

@@ -17,7 +17,8 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.places import is_run_name
 from mpidl.data.sources.source import Roles, name_files
 from mpidl.errors import DataError
-from mpidl.importers.common.join import JoinSide, RowJoin, RowPairs, SharedColumn
+from mpidl.importers.common.evidence import KeyColumns, SharedColumn
+from mpidl.importers.common.join import JoinSide, RowJoin, RowPairs
 from mpidl.importers.tables.arrays import to_arrow, to_numpy
 from mpidl.importers.tables.columns.choice import find_column
 from mpidl.importers.tables.columns.dates import is_text
@@ -27,6 +28,7 @@ from mpidl.importers.tables.source import TableFile
 from mpidl.importers.tables.stored import StoredTable, is_array
 from mpidl.importers.tables.union import UnitedTable, read_columns
 
+INDEX = "Unnamed: 0"  # how messages and --key name a column without a name, as pandas does
 Parts = Sequence[tuple[Path, TableFile]]
 
 
@@ -39,7 +41,7 @@ def pair_tables(open_sides: Callable[[bool], tuple[Parts, Parts]], roles: Roles)
     """
     inputs, labels = open_sides(False)
     has_empty_rows = any(file.has_empty_rows for _, file in (*inputs, *labels))
-    if has_empty_rows and (roles.by_position or not _match_columns(inputs, labels)):
+    if has_empty_rows and (roles.by_position or not (roles.key or _match_columns(inputs, labels))):
         whole = open_sides(True)
         if len({sum(file.total or 0 for _, file in parts) for parts in whole}) == 1:
             inputs, labels = whole
@@ -72,7 +74,7 @@ class PairedTable(StoredTable):
 
     def __init__(self, inputs: Parts, labels: Parts, roles: Roles) -> None:
         shared = _match_columns(inputs, labels)
-        undropped = _undrop(roles, {*shared, *shared.values()})
+        undropped = _undrop(roles, {*shared, *shared.values(), *"=".join(roles.key).split("=")})
         self._labels = UnitedTable(labels, replace(undropped, features=()), is_paired=True)
         first = inputs[0][1]
         self._inputs: StoredTable
@@ -82,16 +84,24 @@ class PairedTable(StoredTable):
             self._inputs = UnitedTable(inputs, replace(undropped, labels=()), is_paired=True)
         self.paths = self._inputs.paths or [inputs[0][0]]
         named = self._find_named_labels(roles)
-        columns = self._compare_columns({n: o for n, o in shared.items() if n not in named}, roles)
-        sides = _describe_side(self._inputs, self.paths), _describe_side(self._labels)
-        pairs = RowJoin(*sides, roles.by_position, roles.skips_unmatched).pair([*columns.values()])
-        pairs = self._without_empty_rows(pairs) if not shared else pairs
+        ours = _describe_side(self._inputs, self.paths, self._inputs.names, roles)
+        others = [name for name in self._labels.names if name not in named]
+        theirs = _describe_side(self._labels, self._labels.paths, others, roles)
+        shared_columns = {name: shared[name] for name in others if name in shared}
+        columns = _compare_columns(ours.columns, theirs.columns, shared_columns, roles)
+        if not (named or roles.key):  # any other column may be a label
+            ids = list(filter(theirs.columns.identifies, theirs.columns.names))
+            theirs = theirs._replace(columns=theirs.columns._replace(names=ids))
+        join = RowJoin(ours, theirs, roles.by_position, roles.skips_unmatched, roles.key)
+        pairs = join.pair([*columns.values()])
+        pairs = self._without_empty_rows(pairs) if not (shared or pairs.keys) else pairs
         self._rows, self._label_rows = pairs.inputs, pairs.labels
         copies = [
             name
             for name, column in columns.items()
             if column in pairs.keys or column.identifies or column.codes.is_aligned
         ]
+        copies += [key.partner for key in pairs.keys if key.partner]
         new_names = {
             name: f"{name}_label" if name in self._inputs.names else name
             for name in self._labels.names
@@ -118,32 +128,6 @@ class PairedTable(StoredTable):
         where = name_files(self._labels.paths)
         wanted = roles.labels or planned
         return [find_column(names, old_names.get(n, n), "--label", where) for n in wanted]
-
-    def _compare_columns(self, shared: dict[str, str], roles: Roles) -> dict[str, SharedColumn]:
-        """Return the shared columns that may be keys, by their names in the label files."""
-        where = name_files(self.paths)
-        columns = {}
-        for name, partner in shared.items():
-            if isinstance(self._inputs, UnitedTable):
-                ours = self._inputs.columns[partner]
-            else:
-                ours = read_columns(self._inputs, _undrop(roles, [partner]), where, [partner])[
-                    partner
-                ]
-            theirs = self._labels.columns[name]
-            if not (is_array(ours.type) or is_array(theirs.type)):
-                plan = roles.plan.column(partner)
-                is_index = (is_row_index(partner) or partner == "index") and plan.kind != "id"
-                is_named = is_id(partner, ColumnPlan()) or is_run_name(partner)
-                columns[name] = SharedColumn(
-                    repr(partner),
-                    _to_keys(ours),
-                    _to_keys(theirs),
-                    identifies=is_named or plan.kind == "id" or arrow.types.is_temporal(ours.type),
-                    is_weak=is_index or plan.kind == "drop",
-                    may_be_reset=is_index,
-                )
-        return columns
 
     def _without_empty_rows(self, pairs: RowPairs) -> RowPairs:
         """Leave out the rows that are empty in both files, as a single table would."""
@@ -228,9 +212,48 @@ def _look_up(rows: Indices | None, row: int) -> int:
     return row if rows is None else int(rows[row])
 
 
-def _describe_side(table: StoredTable, paths: Sequence[Path] = ()) -> JoinSide:
-    paths = paths or table.paths
-    return JoinSide(name_files(paths), list(map(str, paths)), table.lengths or [table.total])
+def _describe_side(
+    table: StoredTable, paths: Sequence[Path], names: Sequence[str], roles: Roles
+) -> JoinSide:
+    where = name_files(paths)
+    types = dict(zip(table.names, table.schema.types, strict=True))
+
+    def read(name: str) -> NDArray[Any] | None:
+        name = name if name in types else ""
+        if is_array(types[name]):
+            return None
+        if isinstance(table, UnitedTable):
+            return _to_keys(table.columns[name])
+        return _to_keys(read_columns(table, _undrop(roles, [name]), where, [name])[name])
+
+    def identifies(name: str) -> bool:
+        is_named = is_id(name, ColumnPlan()) or is_run_name(name)
+        return (
+            is_named
+            or roles.plan.column(name).kind == "id"
+            or arrow.types.is_temporal(types.get(name, arrow.null()))
+        )
+
+    columns = KeyColumns([name or INDEX for name in names], read, identifies)
+    return JoinSide(where, list(map(str, paths)), table.lengths or [table.total], columns)
+
+
+def _compare_columns(
+    inputs: KeyColumns, labels: KeyColumns, shared: dict[str, str], roles: Roles
+) -> dict[str, SharedColumn]:
+    """Return the shared columns that may be keys, by their names in the label files."""
+    columns = {}
+    for partner, name in shared.items():
+        ours, theirs = inputs.read(name), labels.read(partner)
+        if ours is not None and theirs is not None:
+            kind = roles.plan.column(name).kind
+            is_index = (is_row_index(name) or name == "index") and kind != "id"
+            identifies = inputs.identifies(name) or ours.dtype.kind == "M"
+            is_weak = is_index or kind == "drop"
+            columns[partner] = SharedColumn(
+                name or INDEX, ours, theirs, identifies, is_weak, is_index
+            )
+    return columns
 
 
 def _undrop(roles: Roles, names: Collection[str]) -> Roles:

@@ -86,7 +86,7 @@ def draw_sides(rng, ours, theirs):
             hours[1] = pandas.to_datetime(hours[1]).strftime("%d.%m.%Y %H:%M").to_numpy()
         return Side(first, ours, "time", hours[0]), Side(second, theirs, "time", hours[1])
     if kinds <= {*TABLES}:
-        forms = [("{}", "{:04}"), ("s{}", " S{} "), ("{}.0", "{}"), ("in_{}", "out_{}")]
+        forms = [("{}", "{:04}"), ("s{}", " S{} "), ("{}.0", "{}"), ("in_{}", "{}")]
         form, other = forms[rng.integers(len(forms))]
         key, partner = [("id", "ID"), ("sample_id", "sample_id"), ("case", "Case")][rng.integers(3)]
         return Side(first, ours, key, spell(form, ours)), Side(

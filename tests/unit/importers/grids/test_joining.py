@@ -120,7 +120,7 @@ def test_labels_are_paired_by_time(name, capfd):
     save("q2.nc", q=array[:5])
     command(f"{name} t.nc q1.nc q2.nc --feature t --label q --out data")
     np.testing.assert_array_equal(read("data")["q"], read("data")["t"])
-    assert "inputs by 'time'" in capfd.readouterr().err
+    assert "samples by 'time'" in capfd.readouterr().err
 
 
 def test_lagging_labels_need_confirmation(capfd):
@@ -306,8 +306,8 @@ def test_ids_are_not_paired_with_a_row_counter(name, capfd):
     line = "index x.nc --label-files y.nc --feature x --label y --overwrite --out data"
     if name == "index":
         command(line, 1)
-        assert "--read 'index'=id" in capfd.readouterr().err
-        command(f"{line} --read 'index'=id")
+        assert "--key index" in capfd.readouterr().err
+        command(f"{line} --key index")
         np.testing.assert_array_equal(read("data")["y"], values[[2, 0, 3, 1]])
     command(f"{line} --by-position")
     np.testing.assert_array_equal(read("data")["y"], values)

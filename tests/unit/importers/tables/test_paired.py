@@ -145,7 +145,7 @@ def test_an_index_that_may_have_been_reset_needs_an_option(shell, is_key):
     pandas.DataFrame({"t": Y[order] if is_key else Y}, index=order).to_csv("y.csv")
     command = "shard x.csv --label-files y.csv --label t --out data"
     message = shell(command, fails=True)
-    option = re.search(r"--read \S+=id" if is_key else "--by-position", message)[0]
+    option = re.search("--key '.*?'" if is_key else "--by-position", message)[0]
     shell(f"{command} {option}")
     assert_paired()
 
