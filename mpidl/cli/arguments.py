@@ -178,12 +178,12 @@ def choose_join(
     label_files: Sequence[Path], key: tuple[str, ...], *, skips_unmatched: bool
 ) -> dict[str, Any]:
     """Return the arguments of `open_source` for --key and --skip-unmatched."""
+    from mpidl.data.sources.questions import explain_unused
+
     if not (key or skips_unmatched):
         return {}
     if not label_files:
-        option = "--key" if key else "--skip-unmatched"
-        what = f"{option} has no effect without --label-files"
-        raise ConfigError(what, option=option, remedy="add --label-files, or omit it")
+        raise explain_unused("--key" if key else "--skip-unmatched", "--label-files")
     return {"key": key, "skips_unmatched": skips_unmatched}
 
 

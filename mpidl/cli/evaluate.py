@@ -44,9 +44,9 @@ class EvaluateCommand(Command, frozen=True):
     """Options of `mpidl evaluate`.
 
     Attributes:
-        data: A stored dataset, a raw file or folder, or a custom dataset data.py:NAME (default:
-            the run's test set, else its validation set). It may also follow the model, without
-            --data.
+        data: A stored dataset, raw files as for 'mpidl shard', or a custom dataset data.py:NAME
+            (default: the run's test set, else its validation set). They may also follow the model,
+            without --data.
         plot: Plot predictions beside the truth, or the confusion matrix, to this file (needs
             matplotlib).
         label_files: Take the labels from these files, as for `mpidl shard`.
@@ -57,11 +57,11 @@ class EvaluateCommand(Command, frozen=True):
         out: Also write the metrics to this .json file, which makes the job resumable.
     """
 
-    ACCESS = Duty(("checkpoint",), model="checkpoint", ranks=True)
+    ACCESS = Duty(("checkpoint",), model="checkpoint", data=("data",), ranks=True)
     ALSO_POSITIONAL = "data"
 
     checkpoint: ModelName
-    data: str | None = None
+    data: tuple[Path, ...] = ()
     plot: Path | None = None
     arguments: DatasetArguments = ()
     model: ModelFlags = ModelFlags()
@@ -92,6 +92,7 @@ class EvaluateCommand(Command, frozen=True):
 
 def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> dict[str, Any]:
     from mpidl.assembly.history.splits import check_scored_data
+    from mpidl.data.sources.source import name_files
     from mpidl.inference.inputs.datasets import DataChoice
     from mpidl.inference.jobs.assessment import Assessment
     from mpidl.inference.jobs.choice import PredictionSettings
@@ -99,7 +100,9 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
     from mpidl.task.limit_counts import BEYOND_LIMITS, list_counts, refuse_many_beyond
 
     with context.fail_together("choosing the data"):
-        choice = DataChoice(args.data or "", read_dataset_arguments(args.arguments))
+        choice = DataChoice(
+            name_files(args.data) if args.data else "", read_dataset_arguments(args.arguments)
+        )
         if not (args.data or predictor.has_run):
             what = "is required for a model without a run"
             raise ConfigError(what, option="--data", remedy="name the data with --data")
@@ -127,7 +130,7 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
         context.on_root(partial(check, is_trusted=args.trust_held_out), "comparing the splits")
     assessment = Assessment(predictor, context, name, draws=args.plot is not None)
     job.on_open = assessment.follow
-    outcome, summary = run_job(args, job, [Path(name)], "evaluating")
+    outcome, summary = run_job(args, job, args.data or [Path(name)], "evaluating")
     if (result := outcome.evaluation) is None:
         return summary
     args.audit.add("evaluate.result", **result.record())
@@ -158,7 +161,7 @@ def _choose_label_files(args: EvaluateCommand) -> dict[str, Any]:
     join = choose_join(args.label_files, args.key, skips_unmatched=args.skip_unmatched)
     if not args.label_files:
         return {}
-    if not args.data or is_dataset([Path(args.data)]):
+    if not args.data or is_dataset(args.data):
         what = "applies only to raw files, since a dataset has its own labels"
         raise ConfigError(what, option="--label-files", remedy="name the raw inputs, or omit it")
     files = tuple(expand_patterns(args.label_files))

@@ -6,6 +6,7 @@ and 'mpidl evaluate' accept the output file in place of a run.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -38,12 +39,14 @@ class QuantizeCommand(Command, frozen=True):
         storage: Storage dtype of the parameters that are not int8; they are loaded as float32.
         prune: Magnitude pruning: set this fraction of each weight matrix to zero.
         fold: Fold batch norms into convolutions.
-        data: A dataset or a raw file (default: the run's validation set, else its test set).
+        data: A dataset, or raw files as for 'mpidl shard' (default: the run's validation set, else
+            its test set). They may also follow the model, without --data.
         batch: Batch size for the speed measurement.
         overwrite: Replace an existing file.
     """
 
-    ACCESS = Duty(("checkpoint",), right="export", writes="out", ranks=True)
+    ACCESS = Duty(("checkpoint",), right="export", writes="out", data=("data",), ranks=True)
+    ALSO_POSITIONAL = "data"
 
     checkpoint: Checkpoint
     out: Path
@@ -51,7 +54,7 @@ class QuantizeCommand(Command, frozen=True):
     storage: Literal["float32", "float16", "bfloat16"] = "float32"
     prune: Annotated[Share, Flag(metavar="FRACTION")] = 0.0
     fold: bool = True
-    data: str | None = None
+    data: tuple[Path, ...] = ()
     batch: Positive = 64
     overwrite: bool = False
     backend: BackendName = "auto"
@@ -73,22 +76,24 @@ class QuantizeCommand(Command, frozen=True):
             if source.processor is not None:
                 raise _hugging_face_error(self.checkpoint)
             name = _choose_data(self, source)
-        with ModelOpener(before.spec, context).opening([Path(name)]) as (path,):
-            return self._compare(before, source, path if find_results(path) else name, context)
+        with ModelOpener(before.spec, context).opening(self.data or [Path(name)]) as paths:
+            first = paths[0] if find_results(paths[0]) else name
+            return self._compare(before, source, [first, *paths[1:]], context)
 
     def _compare(
-        self, before: Predictor, source: Predictor, folder: str | Path, context: Context
+        self, before: Predictor, source: Predictor, data: Sequence[str | Path], context: Context
     ) -> JsonObject:
         """Quantize `source`, and compare the result with `before` on some data. Collective."""
         from mpidl.inference.predict import Predictor
         from mpidl.inference.quantization.quantize import Recipe, measure, quantize, score
 
         # Score first, so that unsuitable data fails before an existing file is replaced.
-        scores = [score(before, folder, context)]
+        folder, *others = data
+        scores = [score(before, folder, context, others)]
         recipe = Recipe(self.mode, self.storage, self.fold, self.prune)
         storage = quantize(source, recipe, self.out, context)
         after = Predictor(self.out, context, backend=self.backend)
-        scores.append(score(after, folder, context))
+        scores.append(score(after, folder, context, others))
         speeds: list[float | None] = [None, None]  # a custom step has no forward pass to time
         if not source.is_custom:
             speeds = [*measure((before, after), folder, self.batch, context)]
@@ -123,7 +128,7 @@ class QuantizeCommand(Command, frozen=True):
 
 def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
 
-    folder = args.data or next(iter(source.config.data.held_out.values()), None)
+    folder = next(map(str, args.data or source.config.data.held_out.values()), None)
     if source.meta.quantized is not None:
         what = "is quantized already"
         remedy = "name the original run, from which this model was made"

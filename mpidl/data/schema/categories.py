@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping
+from unicodedata import normalize
 
 ANY_CASE, EXACT_CASE = "any case", "exact case"  # the values of `ColumnPlan.form` for categories
 CASE = "letter case"  # begins the keys of `Field.reference` with these values, if there is no plan
-_PLAIN = re.compile(r"(?=(?:.*?[^\W\d_]){4})[^\W\d_]+(?:[ '_-]+[^\W\d_]+)*")
+_PLAIN = re.compile(r"(?=(?:.*?[^\W\d_]){4})[^\W\d_]+(?:[ '_-]+[^\W\d_]+)*|(?i:yes|no|on|off)")
+_SEPARATOR = re.compile(r"(?<=[^\W\d_])[\s_-]+(?=[^\W_])")  # but A- is not A, nor 1-2 "1 2"
+
+
+def _fold(word: str) -> str:
+    """Return a word without its letter case, its kind of separators and a final period."""
+    return _SEPARATOR.sub(" ", normalize("NFKC", word).casefold()).removesuffix(".")
 
 
 def _key(word: str, form: str | None) -> str:
-    ignores_case = form == ANY_CASE or (form != EXACT_CASE and _PLAIN.fullmatch(word))
-    return word.casefold() if ignores_case else word
+    if form == ANY_CASE:
+        return _fold(word)
+    return word.casefold() if form != EXACT_CASE and _PLAIN.fullmatch(word) else word
 
 
 def merge_spellings(counts: Mapping[str, int], form: str | None) -> set[str]:
@@ -22,10 +30,10 @@ def merge_spellings(counts: Mapping[str, int], form: str | None) -> set[str]:
 
 
 def find_case_twins(words: Collection[str]) -> tuple[str, str] | None:
-    """Return two words that differ only in letter case, if there are any."""
+    """Return two words that differ only in letter case or separators, if there are any."""
     seen: dict[str, str] = {}
     for word in sorted(words):
-        if (twin := seen.setdefault(word.casefold(), word)) != word:
+        if (twin := seen.setdefault(_fold(word), word)) != word:
             return twin, word
     return None
 

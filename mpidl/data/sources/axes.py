@@ -176,6 +176,9 @@ def auxiliary(variables: Described) -> set[str]:
         terms = _text(attributes.get("formula_terms", "")).split()
         # but not the surface pressure or the height of the sea, which are maps
         names |= {term for term in terms if len(variables.get(term, ((),))[0]) < 2}
+    for name, (dimensions, _) in variables.items():  # some files do not declare their bounds
+        if len(dimensions) == 2 and name in (f"{dimensions[0]}_bnds", f"{dimensions[0]}_bounds"):
+            names.add(name)
     return names & set(variables)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from mpidl.base.messages import MessageText, Option, Phrase, parts_of
-from mpidl.errors import DataError
+from mpidl.errors import ConfigError, DataError
 
 RECIPES_PAGE = "docs/reference/recipes.md"
 STACKING = ("stack the dimensions", "columns-of-a-grid")  # arguments of `suggest_opener`
@@ -32,6 +32,12 @@ def suggest_opener(action: str, recipe: str = "") -> str:
 def or_opener(remedy: str, action: str, recipe: str = "") -> str:
     """Return `remedy`, with `suggest_opener` as an alternative."""
     return MessageText(remedy, "; or ", suggest_opener(action, recipe))
+
+
+def explain_unused(option: str, needed: str) -> ConfigError:
+    """Return the error for an option that would be ignored without the option `needed`."""
+    what = f"{option} has no effect without {needed}"
+    return ConfigError(what, option=option.split()[0], remedy=f"add {needed}, or omit {option}")
 
 
 def suggested_options(error: DataError) -> list[str]:

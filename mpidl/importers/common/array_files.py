@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
@@ -150,6 +149,7 @@ def source_of_arrays(
         DataError: The arrays have no common length, or --part is required.
     """
     kept = {name: array for name, array in arrays.items() if roles.plan.array(name).kind != "drop"}
+    arrays = kept = _split_records(kept, roles)
     notes, parts = [], divide_names(kept)
     if parts or part:
         part, note = choose_part(parts, part, roles.known, where)
@@ -160,7 +160,7 @@ def source_of_arrays(
     names, before = _take_names(kept)
     turned = turn(before)
     kept, plans = _samples_first(turned, roles, where)
-    samples, left = _select_per_sample(kept)
+    samples, left = _select_per_sample(kept, roles)
     left += [name for name in before if name not in turned]
     named = *roles.features, *roles.labels
     dates = [n for n, array in samples.items() if array.dtype.kind in "mM" and n not in named]
@@ -173,6 +173,13 @@ def source_of_arrays(
     fields = {name: plans[name] for name in samples if name in plans}
     source = replace(source, notes=tuple(notes), parts=tuple(parts))
     return _attach_names(source, names, ReadingPlan(arrays=fields))
+
+
+def _split_records(arrays: Arrays, roles: Roles) -> Arrays:
+    """Return the arrays, with the members of a lone structured array in its place."""
+    if len(arrays) != 1 or not (records := next(iter(arrays.values()))).dtype.names:
+        return arrays
+    return {n: records[n] for n in records.dtype.names if roles.plan.array(n).kind != "drop"}
 
 
 def _take_names(arrays: Arrays) -> tuple[dict[str, tuple[str, ...]], Arrays]:
@@ -205,11 +212,13 @@ def _samples_first(arrays: Arrays, roles: Roles, where: str) -> tuple[Arrays, di
     return moved, plans
 
 
-def _select_per_sample(arrays: Arrays) -> tuple[Arrays, list[str]]:
+def _select_per_sample(arrays: Arrays, roles: Roles) -> tuple[Arrays, list[str]]:
     """Return the arrays that have one entry per sample, and the names of the others."""
-    lengths = Counter(
-        len(array) for array in arrays.values() if array.ndim and array.dtype.kind in "biuf"
-    )
+    features = {*roles.features, *roles.known} & arrays.keys()
+    labels = {name for name in arrays if name.lower() in LABEL_NAMES}
+    labels = {*roles.labels} & arrays.keys() or labels
+    deciding = [arrays[name] for name in (features | labels if features else arrays)]
+    lengths = {len(array) for array in deciding if array.ndim and array.dtype.kind in "biuf"}
     if len(lengths) != 1:  # no numeric arrays, or a mismatch that the caller reports
         strings = [n for n, array in arrays.items() if array.dtype.kind in "SU" and not array.ndim]
         return {n: array for n, array in arrays.items() if n not in strings}, sorted(strings)

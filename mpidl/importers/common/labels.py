@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
-from unicodedata import normalize
 
 import numpy as np
 from msgspec import structs
@@ -33,6 +31,8 @@ from mpidl.errors import DataError
 BLOCKS, ROWS = 16, 256  # blocks, and rows per block, sampled to detect the label encoding
 SIGNS = ("-1", "1")  # names of two classes
 _CLASSES = ArrayPlan(kind="class")
+# Among numbers these are missing values, but no program writes them for a missing string.
+ORDINARY_WORDS = {"none", "NONE", "Na", "Nan", "Null"}
 _PIECE = 1 << 16  # samples at a time
 _Change = Callable[[NDArray[Any], int], NDArray[Any]]  # takes labels and the first one's index
 _NoClass = Callable[[int, str, str], DataError]  # takes a sample's index, the problem and advice
@@ -321,11 +321,11 @@ def choose_classes(
 
 
 def advise_on_twins(name: str) -> MessageText:
-    """Return the remedy for two categories of a column or label that differ only in case."""
+    """Return the remedy for two categories of a column or label that are spelled almost alike."""
     return MessageText(
         "add ",
         suggest_option(write_option("--read", name, "exactcase")),
-        f" if letter case tells them apart, or {write_option('--read', name, 'anycase')} if it "
+        f" if their spelling tells them apart, or {write_option('--read', name, 'anycase')} if it "
         "does not",
     )
 
@@ -344,7 +344,9 @@ def respell_classes(source: Source, words: Iterable[str], classes: Collection[st
 
 def refuse_gap_as_class(words: Iterable[str], name: str, kind: Kind | None, where: str) -> None:
     """Reject a class such as "NA", which may be a country or no label, unless `kind` is given."""
-    for word in sorted(word for word in words if word.lower() in MISSING and not kind):
+    for word in sorted(
+        word for word in {*words} - ORDINARY_WORDS if word.lower() in MISSING and not kind
+    ):
         raise DataError(
             f"the label {name!r} has {word!r}, which may be a class or a missing label",
             file=where,
@@ -356,21 +358,6 @@ def refuse_gap_as_class(words: Iterable[str], name: str, kind: Kind | None, wher
                 "--skip-unlabeled if it is not",
             ),
         )
-
-
-def doubtful_words(names: Iterable[str], kind: str = "classes") -> list[str]:
-    """Return a note if two of the distinct `names`, which are `kind`, differ only in separators."""
-    seen: dict[str, str] = {}
-    for name in names:
-        if name.lower() in MISSING and kind != "classes":
-            return [f"{name!r} is one of them"]
-        key = re.sub(r"(?<!^)[\s_-]+", " ", normalize("NFKC", name.strip()).casefold()).strip(" .")
-        if seen.get(key, name).casefold() != name.casefold():
-            return [
-                f"{seen[key]!r} and {name!r} are two {kind}; if they are the same, fix the spelling"
-            ]
-        seen[key] = name
-    return []
 
 
 def _all_words(source: Source, label: str, where: str, roles: Roles) -> NDArray[Any]:

@@ -150,10 +150,10 @@ def _classified(folder: Path, reader: ImageReader, roles: Roles) -> Source:
     source = _source(files, keys, reader, classes if labeled else None)
     source = with_case_rule(source, "label", roles.plan.case_rule("label"))
     notes = [*left_out.notes(), *source.notes]
-    if not (labeled or trained):
+    if not (labeled or trained or roles.is_side):
         notes.append(
-            "the images get no label; for classes, arrange them as folder/class/image.png, or read "
-            "each image and its label in a function for --open"
+            "the images get no label; for classes, arrange them as folder/class/image.png, give "
+            "a table to --label-files, or read each image and its label in a function for --open"
         )
     return replace(source, notes=tuple(notes))
 

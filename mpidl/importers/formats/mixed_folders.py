@@ -33,7 +33,8 @@ def list_folder_files(path: Path, names: Sequence[str], format: str | None) -> l
     if any(entry.is_dir() or entry.name == "manifest.json" for entry in entries):
         return [path]
     suffixes = {entry.suffix.lower() for entry in entries}
-    has_others = format is None and not suffixes.isdisjoint([*ARROW_SUFFIXES, *IMAGE_SUFFIXES])
+    images = sum(entry.suffix.lower() in IMAGE_SUFFIXES for entry in entries)  # one is no dataset
+    has_others = format is None and (images > 1 or not suffixes.isdisjoint(ARROW_SUFFIXES))
     if suffixes.isdisjoint(SUFFIXES) and (has_others or suffixes.isdisjoint(NETCDF_SUFFIXES)):
         return [path]
     files = list(map(Path, list_hdf5_files([path])))

@@ -32,10 +32,7 @@ from mpidl.importers.common.aligning import (
     report_joined,
 )
 from mpidl.importers.common.encrypted import refuse_sealed
-from mpidl.importers.common.labels import (
-    doubtful_words,
-    real_labels,
-)
+from mpidl.importers.common.labels import real_labels
 from mpidl.importers.common.series.windows import find_past_fields, with_past_fields
 from mpidl.importers.formats.checks import check_source
 from mpidl.importers.formats.choice import (
@@ -167,8 +164,7 @@ def _open_inputs(request: ReadRequest) -> Source:
         roles = with_field_names(roles, source)
         source = source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
         source = real_labels(source, roles.plan, where)
-        notes = *source.notes, *doubtful_words(source.class_names or ())
-        source = replace(source, notes=notes, missing=roles.missing)
+        source = replace(source, missing=roles.missing)
         source = channels_last(
             source, channels, where, roles.plan, roles.training, in_place=roles.in_place
         )

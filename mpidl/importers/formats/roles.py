@@ -275,7 +275,9 @@ def check_plan_applies(source: Source, roles: Roles, where: str) -> Source:
         forms = {column.form for column in specified.columns.values()}
         has_form = bool(forms - {None, ANY_CASE, EXACT_CASE})
         notes += ["formats of dates and numbers have no effect: they apply to tables"] * has_form
-    return replace(source, notes=(*source.notes, *sorted(notes)))
+    if notes and not (roles.is_side or roles.is_trained):  # else they may concern other files
+        raise DataError(min(notes), file=where, remedy="omit that option")
+    return source.with_notes(() if roles.is_side else sorted(notes))
 
 
 def reject_unknown_names(source: Source, where: str) -> None:

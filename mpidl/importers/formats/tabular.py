@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, structs
 
+from mpidl.base.files import reading
 from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import DIALECT
 from mpidl.data.schema.plan import ColumnPlan, LinePlan, ReadingPlan
@@ -37,6 +38,11 @@ if TYPE_CHECKING:
     from mpidl.importers.tables.text.table import TextTable
 
 _TEXTS = (".txt", ".data", ".asc", ".prn", ".tab")  # suffixes of either tables or prose
+
+
+def _is_plain_text(path: Path) -> bool:
+    with reading(path), open(path, "rb") as file:
+        return b"\0" not in file.read(512)
 
 
 class CsvImporter(TableImporter):
@@ -96,7 +102,7 @@ class CsvImporter(TableImporter):
         suffix = inner_suffix(path)
         if not path.is_file() or suffix in cls.SUFFIXES:
             return path.is_file()
-        if suffix not in _TEXTS:  # spares other formats a slow import
+        if suffix not in _TEXTS and (suffix or not _is_plain_text(path)):  # spares a slow import
             return False
         from mpidl.importers.tables.text.opening import is_table
 

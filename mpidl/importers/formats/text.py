@@ -241,6 +241,8 @@ def _is_text_with_title(path: Path, roles: Roles) -> bool:
         return False
     from mpidl.importers.tables.text.opening import is_table  # imports pyarrow
 
+    if not roles.known and is_table(path, numeric=0.5):
+        return False
     return is_table(path) and not is_table(path, skips_titles=False)
 
 

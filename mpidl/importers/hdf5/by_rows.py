@@ -70,6 +70,9 @@ class _Selection(NamedTuple):
     words: Collection[str] = ()
 
 
+_LEAST_SIDE = 16  # a smaller square array is often square by chance
+
+
 def resolve_rows(
     files: Hdf5Files, first: FileListing, roles: Roles, per: SamplePer | None, part: str | None
 ) -> Hdf5Layout:
@@ -376,7 +379,11 @@ def _note_left_out(first: FileListing, used: Collection[str]) -> list[str]:
 def _doubt_rows(
     first: FileListing, fields: Mapping[str, FieldArrays], files: int, roles: Roles
 ) -> list[str]:
-    """Return a note if each file or group, and not each row, looks like it is one sample."""
+    """Return a note if each file or group, and not each row, looks like it is one sample.
+
+    Raises:
+        DataError: All arrays of several files are square, as maps are.
+    """
     named = (field.plan.axes for field in fields.values())
     if roles.plan.axes or any(axes[0] != "other" for axes in named if axes):
         return []
@@ -385,6 +392,13 @@ def _doubt_rows(
     taken = f"each of the {shapes[0][0]:,} rows of {paths[0]!r} is a sample; if each"
     if max(Counter(path.rpartition("/")[2] for path in paths).values()) > 1:
         return [f"{taken} group is one sample, add --sample-per group (else --sample-per row)"]
+    is_square = all(len(shape) == 2 and shape[0] == shape[1] >= _LEAST_SIDE for shape in shapes)
+    if files > 1 and is_square and not roles.is_trained:
+        raise DataError(
+            f"{paths[0]!r} {shapes[0]} may be one map, or a table of samples",
+            option="--sample-per",
+            remedy="add --sample-per file if each file is one sample, or else --sample-per row",
+        )
     if files > 1 and (all(len(shape) > 1 for shape in shapes) or SCALAR in first.left_out.values()):
         return [
             f"{taken} file is one sample, add --sample-per file (else --sample-per row); "

@@ -188,7 +188,7 @@ def _reporting_errors(path: Path, opener: Opener) -> Iterator[None]:
     try:
         yield
     except (Exception, SystemExit) as error:
-        remedy = "correct the function, or omit this file"
+        remedy = "correct the function, or omit this file; --open none reads files without it"
         if path.is_dir():
             remedy = f"correct the function; to call it for each file of the folder, give {path}/*"
         what = f"{opener.plan.name} has raised {explain(error)}"

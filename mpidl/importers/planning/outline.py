@@ -10,8 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from mpidl.base.files import reading
 from mpidl.base.log import route_messages
 from mpidl.data.schema.field import plain_name
@@ -24,13 +22,13 @@ from mpidl.data.storage.hdf5 import (
     is_record,
     kind_of,
     open_file,
-    trusted_dataset,
 )
 from mpidl.errors import MpidlError
 from mpidl.importers.common.array_files import plain_field
 from mpidl.importers.common.file_order import natural_key
 from mpidl.importers.formats.sample_list import SampleList, is_sample_list
 from mpidl.importers.hdf5.discovery import MAX_OBJECTS
+from mpidl.importers.planning.grid_label import is_grid_y
 from mpidl.importers.planning.in_place import place_samples
 from mpidl.importers.planning.planner import SampleChoice, plan_samples
 
@@ -40,7 +38,6 @@ COMPARED = 16  # of the repeated groups
 MAX_DEPTH = 16
 MAX_TRIED = 2000  # a command for more groups is suggested without trying it
 MAX_FEATURES = 6
-MAX_GRID_POINTS = 1 << 22
 
 
 @dataclass(frozen=True)
@@ -105,7 +102,7 @@ class FileOutline:
                 members = first.dtype.names or ()
                 dtype = "compound" if members else first.dtype.name
                 shapes = [item.shape or () for item in items]
-                is_grid = _is_grid_y(first)
+                is_grid = is_grid_y(first)
                 self.arrays.append(OutlinedArray(pattern, count, shapes, dtype, members, is_grid))
             return
         is_large = (
@@ -119,27 +116,6 @@ class FileOutline:
             children += [item[step] for item in items[1:] if is_hard_link(item, step)]
             self.repeats.update(f"{first.name}/{name}".strip("/") for name in names[1:])
             self._add(children, f"{pattern}/{step}".lstrip("/"), count * len(names))
-
-
-def _is_grid_y(dataset: Any) -> bool:
-    """Return whether arrays x and y of a group both change monotonically along one axis only."""
-    name, group = dataset.name.rpartition("/")[2], dataset.parent
-    partner = {"y": "x", "Y": "X"}.get(name)
-    if partner is None or not is_hard_link(group, partner):
-        return False
-    for key in (name, partner):
-        try:
-            array = trusted_dataset(group, key, Path(dataset.file.filename))
-            if array.dtype.kind != "f" or array.ndim > 3 or not 2 < array.size <= MAX_GRID_POINTS:
-                return False
-            values = array[()]
-        except (MpidlError, *DAMAGED):  # the listing reports it
-            return False
-        steps = [np.diff(values, axis=axis) for axis in range(values.ndim)]
-        changing = [step for step in steps if step.any()]
-        if len(changing) != 1 or not ((changing[0] > 0).all() or (changing[0] < 0).all()):
-            return False
-    return True
 
 
 def _spread(names: Sequence[str]) -> Sequence[str]:

@@ -21,6 +21,7 @@ from mpidl.data.schema.plan import OPEN, GapRule, ReadingPlan, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.layout.places import PLACE_NAMES
+from mpidl.data.sources.questions import explain_unused
 from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
 from mpidl.data.sources.source import Source, name_files, reject_repeated_files
 from mpidl.data.storage.described.origins_file import find_grids
@@ -38,6 +39,7 @@ from mpidl.importers.common.series.trajectories import as_time_steps, find_time_
 from mpidl.importers.common.series.windows import Windows, cut_series, require_forecast
 from mpidl.importers.formats import open_source
 from mpidl.importers.planning.dated import find_thinning, select_samples
+from mpidl.importers.planning.grid_label import reject_grid_label
 from mpidl.importers.planning.matching import (
     find_earlier,
     fit_to,
@@ -190,12 +192,20 @@ class _Planner:
             source = open_as_planned(self._paths, given, self._specified, has_labels=True)
         else:
             source = narrowed(open_source(self._paths, **given))
+        is_open = not ("features" in given or (source.plan or OPEN).columns or self._open_code)
+        is_alone = all(field.role != "feature" for field in source.fields.values())
+        if self._choice.ahead and self._choice.labels and is_open and is_alone:
+            # A lone array is forecast from its own past, as a lone column is.
+            self._given["features"] = self._specified["features"] = given["label"]
+            return self.open(context, **more)
         with together(context, "padding the samples"):
             if source.places and len(self._paths) > 1:
                 reject_repeated_files(source.places.blocks.paths)
             source = replace(source, notes=(*source.notes, *self._note_unused(source)))
             if not self._by_position and (context is None or context.is_root):
                 require_same_ids(source, self._windows is not None)
+            if not (self._choice.labels or self._choice.features or earlier or self._open_code):
+                reject_grid_label(source, self._paths[0])
             if earlier is None:
                 refuse_split_names(source, self._choice.plan, self._choice.features)
             if earlier is None and not self._by_position:
@@ -344,19 +354,20 @@ class _Planner:
         return cut
 
     def _note_unused(self, source: Source) -> list[str]:
-        """Return a note for each option without an effect, and on a guessed time axis."""
+        """Reject options without an effect; return notes on --pad and on a guessed time axis."""
         choice = self._choice
         plan = source.plan or OPEN
         notes = []
         if choice.pad is not None and not (source.sizes or self._earlier):
             notes.append("--pad has no effect: all samples have the same shape")
-        if choice.ahead and not source.labels:
-            notes.append("--ahead has no effect without --label")
+        if choice.ahead and all(field.role != "label" for field in source.fields.values()):
+            raise explain_unused("--ahead", "--label NAME")
         if self._windows is None:
-            notes += ["--skip-gaps has no effect without --frames"] * choice.plan.skips_gaps
-            notes += [f"{ROWS_AS_STEPS} has no effect without --frames"] * choice.rows_as_steps
-            if choice.plan.series and not (plan.columns or choice.plan.picks):
-                notes.append("--read NAME=series and NAME=time have no effect without --frames")
+            has_series = choice.plan.series and not (plan.columns or choice.plan.picks)
+            unused = {"--skip-gaps": choice.plan.skips_gaps, ROWS_AS_STEPS: choice.rows_as_steps}
+            unused["--read NAME=series or NAME=time"] = bool(has_series)
+            for option in filter(unused.get, unused):
+                raise explain_unused(option, "--frames N")
             return notes
         is_ordered = (plan.series and plan.series.order) or self._known or find_time_axes(source)
         is_confirmed = choice.plan.series or choice.rows_as_steps or "sample_per" in choice.reading

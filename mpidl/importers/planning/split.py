@@ -234,7 +234,10 @@ def read_classes(source: Source, start: int, stop: int) -> Indices:
             "the split cannot be stratified: that needs exactly one label with class indices, but "
             f"the labels are: {', '.join(labels) or 'none'}",
             option="--stratify",
-            remedy=MessageText("remove --stratify; or, for classes, ", ONE_LABEL),
+            remedy=MessageText(
+                "remove --stratify; or, for classes, ",
+                ONE_LABEL if labels else "add --label, --label-files, or a folder for each class",
+            ),
         )
     ((name, label),) = labels.items()
     if math.prod(label.shape) > 1:

@@ -15,6 +15,7 @@ from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.places import PLACE_NAMES, TRAJECTORY
+from mpidl.data.sources.questions import explain_unused
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import (
     Source,
@@ -107,9 +108,9 @@ class SplitChoice:
                 parts = self._divide_by_date(source, steps(), notes)
             else:
                 if self.names != DEFAULT_NAMES:
-                    notes.append("--split-names has no effect without fractions in --split")
+                    raise explain_unused("--split-names", "fractions in --split")
                 if self.seed and not self.shuffle:
-                    notes.append("--seed has no effect without fractions in --split")
+                    raise explain_unused("--seed", "fractions in --split")
                 parts = self._read_column(source, notes)
             notes += self._note_input(source, features)
             if self.group not in (None, *PLACE_NAMES) and (places := source.places):

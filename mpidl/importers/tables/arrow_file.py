@@ -6,10 +6,12 @@ import io
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 import pyarrow as arrow
 from pyarrow import compute, ipc, json, parquet
 
@@ -33,13 +35,13 @@ from mpidl.storage.reading import open_plaintext
 
 _REMEDY = "copy the file again; Parquet, Feather 2, and Arrow files and streams can be read"
 _JSON_REMEDY = (
-    "write one JSON object per line, with one type per key and null for missing values; pandas "
-    "converts other JSON: read_json(OLD).to_json(NEW, orient='records', lines=True)"
+    "write one JSON object per line, or an array of them, with one type per key and null for "
+    "missing values; pandas converts other JSON: read_json(OLD).to_json(NEW, orient='records')"
 )
 LINE_BYTES = 64 << 20  # longest line of a JSONL file
 BUFFERS = 64 << 20  # total size of the column read buffers of a Parquet file
 BATCH_BYTES = 256 << 20
-DAMAGED = (*MALFORMED, arrow.ArrowException)
+DAMAGED = (*MALFORMED, arrow.ArrowException, RecursionError)
 
 
 class ArrowFile(NamedTuple):
@@ -73,6 +75,8 @@ class ArrowTable(StoredTable):
     Raises:
         DataError: A file is unreadable, or its schema differs from the first file's.
     """
+
+    has_nulls = True
 
     def __init__(
         self,
@@ -178,16 +182,22 @@ def _open(path: Path, batch_bytes: int, encoding: str | None) -> ArrowFile:
 
 
 def _read_json(text: TextBytes) -> Any:
-    """Parse a JSONL table. Nested keys become columns such as "meta.site"."""
+    """Parse JSONL, or an array of objects. Nested keys become columns such as "meta.site"."""
+    reopen = text.open
+    if is_array := text.head(1024).lstrip().startswith(b"["):
+        with text.open() as stream:
+            records = msgspec.json.decode(stream.read(), type=list[msgspec.Raw])
+        lines = b"\n".join(msgspec.json.format(record, indent=-1) for record in records)
+        reopen = partial(arrow.BufferReader, lines)
 
     def parse(fields: Sequence[Any], others: str = "infer") -> Any:
         options = json.ParseOptions(arrow.schema(fields), unexpected_field_behavior=others)
-        with text.open() as stream:
+        with reopen() as stream:
             return json.read_json(stream, json.ReadOptions(False, LINE_BYTES), options)
 
-    _check_lines(text)
+    _check_lines(text, reopen)
     table = parse([])
-    if inner_suffix(text.path) == ".json" and table.num_rows == 1:
+    if inner_suffix(text.path) == ".json" and table.num_rows == 1 and not is_array:
         raise ValueError("it holds a single JSON object")
     # Arrow converts date strings to UTC timestamps, and integers beyond int64 to floats.
     fields = [_keep_strings(field) for field in table.schema]
@@ -202,9 +212,9 @@ def _read_json(text: TextBytes) -> Any:
     return table
 
 
-def _check_lines(text: TextBytes) -> None:
+def _check_lines(text: TextBytes, reopen: Callable[[], Any]) -> None:
     """Reject lines that are not text, or would overflow the stack or the buffer of the parser."""
-    with text.open() as stream:
+    with reopen() as stream:
         file = io.BufferedReader(arrow.input_stream(stream, compression=None))
         for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES), b""), 1):
             if problem := "is too long" if len(line) == LINE_BYTES else find_nesting_problem(line):

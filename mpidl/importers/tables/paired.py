@@ -161,6 +161,7 @@ class PairedTable(StoredTable):
                 self._rows.searchsorted([0, *np.cumsum(inputs.lengths)])
             ).tolist()
         self.lines = inputs.lines
+        self.has_nulls = inputs.has_nulls and self._labels.has_nulls
         units = {new_names[n]: unit for n, unit in self._labels.units.items() if n in new_names}
         self.units = {**units, **inputs.units}
 

@@ -131,6 +131,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
             raise DataError("has no rows", file=where, remedy="check the file")
         _check_trained_units(table, whole.profiles)
         planner = Planner(file.names, whole.profiles, choice, roles, where, marks, file.units)
+        planner = planner._replace(has_nulls=file.has_nulls)
         layout = _settle_dates(table, planner, planner.plan(arrays))
     keys = _keys(table, layout, kept)
     ragged = _ragged_columns(table, layout.fields.arrays)

@@ -44,6 +44,7 @@ class TableFile(ABC):
         origins: The name in the file of each renamed column.
         comma: Whether floats are parsed from text with decimal commas.
         has_empty_rows: Whether rows of a text file may have been skipped for having no value.
+        has_nulls: Whether the format has nulls, so that it needs no string for a missing value.
     """
 
     names: tuple[str, ...]
@@ -57,6 +58,7 @@ class TableFile(ABC):
     origins: Mapping[str, str] = {}
     comma: bool = False
     has_empty_rows: bool = False
+    has_nulls: bool = False
 
     @abstractmethod
     def pieces(self, names: Sequence[str]) -> Iterator[Piece]:

@@ -271,6 +271,8 @@ class FrameTable(HeldTable):
         DataError: Two columns have the same name.
     """
 
+    has_nulls = True
+
     def __init__(self, frame: Any) -> None:
         self._table = frame_to_table(frame)
         self.names = tuple(self._table.column_names)

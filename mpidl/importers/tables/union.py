@@ -63,6 +63,7 @@ class UnitedTable(HeldTable):
     ) -> None:
         self.paths, self._files = zip(*parts, strict=True)
         self.lines = next((file.lines for file in self._files if file.lines), None)
+        self.has_nulls = all(file.has_nulls for file in self._files)
         tables, notes = [], list[str]()
         first = [roles.plan.names.get(name, name) for name in self._files[0].names]
         for path, file in parts:

@@ -91,8 +91,10 @@ def quantize(
     return about
 
 
-def score(predictor: Predictor, data: str | Path, context: Context) -> Evaluation:
-    """Return loss and metrics on a dataset or a raw file, as `mpidl evaluate` does. Collective."""
+def score(
+    predictor: Predictor, data: str | Path, context: Context, others: Sequence[str | Path] = ()
+) -> Evaluation:
+    """Return loss and metrics on a dataset or raw files, as `mpidl evaluate` does. Collective."""
     name = str(data)
     choice = DataChoice.typed(name, {})
     for split, place in predictor.config.data.held_out.items():
@@ -103,7 +105,9 @@ def score(predictor: Predictor, data: str | Path, context: Context) -> Evaluatio
         outputs=None, metrics=True, arguments=choice.arguments, split=choice.split
     )
     result = PredictionJob(predictor, settings, context).run(
-        [data if isinstance(data, Path) else Path(choice.name)], None, StopRequest()
+        [path if isinstance(path, Path) else Path(path) for path in (data, *others)],
+        None,
+        StopRequest(),
     )
     assert result.evaluation is not None
     return result.evaluation

@@ -22,7 +22,7 @@ from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import DataError
 
 
-def find_time_axes(source: Source) -> dict[str, int]:
+def find_time_axes(source: Source, min_steps: int = 2) -> dict[str, int]:
     """Return the time axis within a sample, for the fields that have one besides a sample axis."""
     plan = source.plan or OPEN
     axes = {
@@ -32,21 +32,24 @@ def find_time_axes(source: Source) -> dict[str, int]:
     }
     # A file per step may have a time axis of length 1, and forecasts have two time axes.
     is_trajectory = (
-        "sample" in plan.array(name).axes and source.fields[name].shape[axis] > 1
+        "sample" in plan.array(name).axes and source.fields[name].shape[axis] >= min_steps
         for name, axis in axes.items()
     )
     return axes if any(is_trajectory) else {}
 
 
-def as_time_steps(source: Source, where: str) -> Source:
+def as_time_steps(source: Source, where: str, min_steps: int = 2) -> Source:
     """Return a source with a sample for each time step of each trajectory, if it has trajectories.
 
     A field without a time axis is repeated for all steps.
 
+    Args:
+        min_steps: The length from which a time axis counts; 1 admits initial states.
+
     Raises:
         DataError: The fields differ in their numbers of steps, or a time axis is unknown.
     """
-    axes = find_time_axes(source)
+    axes = find_time_axes(source, min_steps)
     places = source.places
     if not axes or places is None:
         return source

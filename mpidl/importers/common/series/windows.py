@@ -62,6 +62,7 @@ class Windows(NamedTuple):
         gaps: See `SeriesPlan`, as for `group`.
         days_off: The days off of the training data; None to find them.
         limits_loss: Whether it is an error if missing steps cost most of the windows.
+        has_trajectories: Whether the training data had a time axis within their samples.
     """
 
     frames: int
@@ -75,6 +76,7 @@ class Windows(NamedTuple):
     group: str = ""
     days_off: tuple[int, ...] | None = None
     limits_loss: bool = False
+    has_trajectories: bool = False
 
     @staticmethod
     def from_options(frames: int | None, ahead: int, stride: int) -> Windows | None:
@@ -107,6 +109,7 @@ class Windows(NamedTuple):
         series = (plan and plan.series) or SeriesPlan()
         return self._replace(
             within=bool(series.within),
+            has_trajectories=bool(series.within),
             is_trained_on_labels=has_labels,
             thinning=series.thinning,
             trained_step=series.step or 0.0,
@@ -156,7 +159,7 @@ def cut_series(
     """
     windows.check()
     if windows.within:
-        source = as_time_steps(source, where)
+        source = as_time_steps(source, where, min_steps=1 if windows.has_trajectories else 2)
     if source.sizes:
         what = f"--frames cannot cut the ragged field {next(iter(source.sizes))!r} into windows"
         raise ConfigError(what, option="--frames", remedy="add --pad, or drop the field")

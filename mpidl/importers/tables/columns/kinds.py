@@ -23,7 +23,7 @@ from mpidl.data.schema.plan import ColumnPlan, Kind
 from mpidl.data.schema.plan_options import SCALED, SERIAL, write_option
 from mpidl.data.sources.questions import join_messages, suggest_option
 from mpidl.errors import DataError, Reason, with_reason
-from mpidl.importers.common.labels import advise_on_twins, refuse_gap_as_class
+from mpidl.importers.common.labels import ORDINARY_WORDS, advise_on_twins, refuse_gap_as_class
 from mpidl.importers.tables.arrays import to_texts
 from mpidl.importers.tables.columns.dates import STAMPS, fits, form_of
 from mpidl.importers.tables.columns.names import unit_in
@@ -101,6 +101,7 @@ class Column(NamedTuple):
         named: Whether the user or a trained model names the column as a feature.
         marks: The decimal marks of the whole table.
         imputes: Whether missing values are allowed.
+        has_nulls: Whether the format has nulls, so that "NA" among strings is only a string.
     """
 
     name: str
@@ -111,6 +112,7 @@ class Column(NamedTuple):
     where: str = ""
     marks: DecimalMarks = DecimalMarks()
     imputes: bool = False
+    has_nulls: bool = False
 
     def error(self, what: str, remedy: str) -> DataError:
         return DataError(what, file=self.where, column=self.name, remedy=remedy)
@@ -151,7 +153,7 @@ def decide(column: Column) -> ColumnPlan:
     if specified in ("drop", "text", "id", "date"):
         form = _date_form(column) or (_counted_form(column) if specified == "date" else None)
         return column.plan(specified, "as requested", form=form or None)
-    if not profile.cells and not _are_signs(profile):
+    if not (profile.cells or profile.gaps.keys() & {*column.specified.words}):
         return column.plan("drop", "it has no values")
     if column.is_label:
         return _label(column)
@@ -424,7 +426,7 @@ def _possible_forms(column: Column) -> set[str]:
     if separator == "," or (point and separator != ";"):
         return {POINT}
     is_uniform = profile.grouped in (0, profile.cells)  # false for 1.234 beside 345
-    are_decimals = separator == " " or is_uniform
+    are_decimals = separator == " " or (is_uniform and separator != ";")
     if not has_commas and (point or specified.why or are_decimals):
         return {POINT}
     return {POINT, COMMA}
@@ -548,11 +550,12 @@ def _gaps_as_categories(column: Column) -> set[str]:
     profile = column.profile
     if _are_signs(profile):
         return {"-"}
-    if column.specified.kind == "class":
+    if column.specified.kind == "class" or column.has_nulls:
         return class_spellings(profile)
-    # Programs write NaN or nan. Among strings in the same case, these are a code and a name.
-    cases = {"NAN": str.isupper, "Nan": str.istitle}
-    spelled = {t for t in cases.keys() & profile.gaps if all(map(cases[t], profile.strings))}
+    # Programs write NaN or nan. Among other strings in upper case, NAN is a code.
+    spelled = ORDINARY_WORDS & class_spellings(profile)
+    if "NAN" in profile.gaps and all(map(str.isupper, profile.strings)):
+        spelled.add("NAN")
     for text in _WORD_OR_GAP & class_spellings(profile):
         is_majority = 2 * profile.gaps[text] > profile.cells + profile.missing
         if is_majority and (column.imputes or len(profile.gaps) == 1) and not column.specified.kind:
@@ -577,10 +580,13 @@ def _label(column: Column) -> ColumnPlan:
     has_fractions = any(value % 1 for value in profile.values)
     if specified == "word" and has_fractions and not profile.strings:  # a column of floats
         return _numbered_classes(column)
-    if specified == "word" or not numbers or (specified == "class" and numbers < profile.cells):
+    has_words = numbers < profile.cells and specified != "number"
+    are_names = specified == "class" or (not profile.plain and _are_codes(profile))  # 2seater, van
+    if specified == "word" or not numbers or (has_words and are_names):
         return _classes(column)
     if "infinite" in profile.first:
-        remedy = "correct that label, or remove that line"
+        infinity = column.say(profile.first["infinite"][1], "--missing-value")
+        remedy = f"correct that label; if it means a missing label, add {infinity} --skip-unlabeled"
         raise column.cell_error("infinite", "which is a label that is not finite", remedy)
     if numbers < profile.cells:
         (number, example) = profile.first.get("plain") or profile.first["written"]
@@ -620,7 +626,7 @@ def _classes(column: Column) -> ColumnPlan:
     if known := column.specified.words:
         words = set(map(match_spelling(known, _case_rule(column)), profile.strings))
     spelled = set(filter(None, profile.gaps))
-    if not _are_signs(profile):
+    if not (_are_signs(profile) or column.has_nulls):
         refuse_gap_as_class(spelled, column.name, column.specified.kind, column.where)
     words |= spelled
     if len(words) > MAX_CLASSES:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Mapping, Sequence
-from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -20,7 +19,6 @@ from mpidl.data.schema.plan_options import SCALED, write_option
 from mpidl.data.sources.questions import IMPUTE, collect_error, combine_errors, suggest_option
 from mpidl.data.sources.source import Roles
 from mpidl.errors import DataError, Reason, with_reason
-from mpidl.importers.common.labels import doubtful_words
 from mpidl.importers.tables.columns.choice import ColumnRoles
 from mpidl.importers.tables.columns.encoding import Fields, check_labels, make_slots
 from mpidl.importers.tables.columns.kinds import (
@@ -44,7 +42,6 @@ MIN_NAMES = 4  # different strings in a line that is reported as a header, not c
 FEATURES = ("number", "word", "class")  # kinds that features can have
 _MONTHS = "%Y%m"  # numbers such as 202401 are dates only in a time series
 _IMPUTE = MessageText(Phrase("shard", "shard"), " with ", IMPUTE)
-_doubtful_words = lru_cache(256)(doubtful_words)  # columns often have the same categories
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
 
@@ -81,6 +78,7 @@ class Planner(NamedTuple):
         marks: The table's decimal marks.
         units: The unit of each column for which the file states one.
         counters: The columns that number the rows, which are no features.
+        has_nulls: See `TableFile`.
     """
 
     names: Sequence[str]
@@ -91,6 +89,7 @@ class Planner(NamedTuple):
     marks: DecimalMarks
     units: Mapping[str, str] = {}
     counters: Collection[str] = ()
+    has_nulls: bool = False
 
     def plan(self, arrays: Sequence[str]) -> TableLayout:
         """Return the layout of the table, whose list columns are `arrays`.
@@ -101,6 +100,8 @@ class Planner(NamedTuple):
         """
         errors: list[DataError] = []
         labels = self._decide_all(self.choice.labels, arrays, errors)
+        if not (self.roles.labels or self.roles.plan.label_columns):  # not if it is still empty
+            labels = {name: plan for name, plan in labels.items() if plan.kind != "drop"}
         gappy = self._find_binary_gaps(labels)
         if gappy and not self.roles.missing:
             remedy = MessageText("add ", IMPUTE, ", so that the loss ignores gaps, or fill them")
@@ -207,9 +208,8 @@ class Planner(NamedTuple):
             profile = _without_words(profile)
         imputes = self.roles.missing and not self.roles.defers_gaps
         try:
-            plan = decide(
-                Column(name, profile, specified, is_label, named, self.where, self.marks, imputes)
-            )
+            column = Column(name, profile, specified, is_label, named, self.where, self.marks)
+            plan = decide(column._replace(imputes=imputes, has_nulls=self.has_nulls))
         except DataError:
             is_unused = specified.role == "other" or (self.choice.features and not named)
             if not is_unused or is_label or name in self.choice.series:
@@ -261,9 +261,8 @@ class Planner(NamedTuple):
             remedy = _IMPUTE + ", fill the gap, or remove that row or column"
             is_open = plan.kind == "word" and name not in self.choice.learned
             if is_open and text in class_spellings(self.profiles[name]):
-                remedy += (
-                    f"; if {text!r} is a category, add {write_option('--read', name, 'class')}"
-                )
+                category = suggest_option(write_option("--read", name, "class"))
+                remedy += f"; if {text!r} is a category, add " + category
             raise self._gap_error(name, "value", remedy)
 
     def _check_label(self, name: str, plan: ColumnPlan) -> None:
@@ -376,9 +375,9 @@ class Planner(NamedTuple):
             more += " and --missing mean" if more and profile.missing else ""
             return f"ignored, as {plan.why}{more}"
         if plan.kind == "word" and plan.role == "feature":
-            doubts = _doubtful_words(plan.words, "categories")
-            more = f"; {doubts[0]}" if doubts else ""
+            more = ""
             if spelled := sorted(profile.gaps.keys() & plan.words):
+                more = f"; {spelled[0]!r} is one of them"
                 more += f" (--missing-value NAME={spelled[0]}: a missing value)"
             if gaps := sorted(class_spellings(profile).difference(plan.words)):
                 more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
@@ -396,9 +395,6 @@ class Planner(NamedTuple):
         amounts = is_guess and plan.kind == "number"
         if amounts and profile.whole and profile.plain:
             return f"a continuous target, as {plan.why}; for classes add --read NAME=class"
-        is_unproven = self.marks.separator == ";" and not (self.marks.point or plan.form)
-        if plan.kind == "number" and profile.grouped and is_unproven and not known.form:
-            return "points are decimal marks; if they separate thousands, add --read NAME=comma"
         return _numbers_note(name, plan, profile, told=known.kind is not None)
 
 

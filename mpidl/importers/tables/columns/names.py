@@ -56,5 +56,5 @@ def _by_plain(names: Iterable[str]) -> dict[str, list[str]]:
 
 
 def _normalize(name: str) -> str:
-    """Normalize case, spaces, underscores and a leading "%", which may be a comment prefix."""
-    return re.sub(r"[\s_]+", " ", normalize("NFC", name)).strip().casefold().removeprefix("%")
+    """Normalize case, spaces, underscores, quotes and a leading "%", as of a comment."""
+    return re.sub(r"[\s_]+", " ", normalize("NFC", name)).strip(" '").casefold().removeprefix("%")

@@ -117,6 +117,7 @@ def _units(parts: Any) -> Any:
 PLAIN = r"^[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?$|^[+-]?(?i:inf|infinity)$"
 GROUPED = r"^[+-]?[1-9]\d{0,2}\.\d{3}$"
 MIN_LEVELS = 2000
+LEVELS = 12  # distinct numbers up to which a column may be a parameter of a sweep
 COUNTED = 10_000  # distinct integers of a label up to which the rows of each are counted
 Place = Callable[[int], str]
 _GAP, _PLAIN, _DATE, _WRITTEN, _WORD = range(5)
@@ -208,6 +209,7 @@ class Profile(msgspec.Struct):
         bounds: Minimum and maximum of the formatted numbers, without `marks`.
         values: The distinct numbers, if `counted`.
         counts: Number of cells with each of `values`, if they are at most `COUNTED` integers.
+        levels: The distinct plain numbers; only some of them if there are more than `LEVELS`.
         strings: Count of each string. Only the `limit` + 1 strings that sort last are kept, so
             that the result does not depend on how the rows are split among batches and ranks.
         written: Number of cells with formatted numbers, such as $1,200.
@@ -236,6 +238,7 @@ class Profile(msgspec.Struct):
     bounds: tuple[float, float] = (np.inf, -np.inf)
     values: list[float] = []
     counts: dict[float, int] = {}
+    levels: set[float] = set()
     strings: dict[str, int] = {}
     written: int = 0
     points: set[str] = set()
@@ -267,7 +270,8 @@ class Profile(msgspec.Struct):
     def sentinel(self) -> tuple[float, bool] | None:
         """Return the result of `find_mark` for all numbers of the column."""
         low, high = min(self.low, self.bounds[0]), max(self.high, self.bounds[1])
-        return find_mark(self.marks, low, high)
+        levels = self.levels - self.marks.keys() if len(self.levels) <= LEVELS else ()
+        return find_mark(self.marks, low, high, levels)
 
     @property
     def is_narrow(self) -> bool:
@@ -337,6 +341,9 @@ class Profile(msgspec.Struct):
         if self.counted and len(self.values) <= self.limit:
             distinct = np.union1d(self.values, np.unique(numbers))
             self.values = distinct[: self.limit + 1].tolist()
+        for part in numbers[:100], numbers:  # the first part spares most columns the sort
+            if len(self.levels) <= LEVELS:
+                self.levels = self.levels | {*np.unique(part)[: LEVELS + 1].tolist()}
         self.whole = self.whole and bool((numbers == np.rint(numbers)).all())
         if self.counted and self.whole and len(self.values) <= COUNTED:
             distinct, places = np.unique(numbers, return_inverse=True)

@@ -212,8 +212,12 @@ def _check_inherited(
             )
 
 
-def is_table(path: Path, *, skips_titles: bool = True) -> bool:
-    """Return whether a text file holds a table instead of prose; see `find_dialect`."""
+def is_table(path: Path, *, skips_titles: bool = True, numeric: float = 0.0) -> bool:
+    """Return whether a text file holds a table instead of prose; see `find_dialect`.
+
+    Args:
+        numeric: The fraction of the cells that must be numbers.
+    """
     try:
         raw = _head(open_bytes(path), SAMPLE)
     except DataError:
@@ -226,7 +230,7 @@ def is_table(path: Path, *, skips_titles: bool = True) -> bool:
         return False
     cells = [cell for row in regular for cell in row[:100]]
     numbers = sum(map(dialect.is_number, cells)) / len(cells)
-    return numbers >= _NUMBERS.get(dialect.separator, 0)
+    return numbers >= max(numeric, _NUMBERS.get(dialect.separator, 0))
 
 
 def _head(text: TextBytes, count: int) -> list[bytes]:

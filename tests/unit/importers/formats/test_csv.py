@@ -150,12 +150,14 @@ def test_letters_with_accents_are_the_same_however_they_are_written(table: Any) 
     assert found.class_names == (f"Andr{one}",) and found.label.tolist() == [0, 0]
 
 
-def test_classes_that_look_alike_are_noted(tmp_path: Path) -> None:
+@pytest.mark.parametrize("other", ["red_oak ", "red oak."])
+def test_classes_that_look_alike_are_rejected(tmp_path: Path, other: str) -> None:
     path = tmp_path / "a.csv"
-    for other, count in [("Red oak", 0), ("red_oak ", 1), ("red oak.", 1), ("red oaks", 0)]:
-        path.write_text(f"a,kind\n1,red oak\n2,{other}\n3,C\n4,C++\n")
-        notes = open_source([path], "kind").notes
-        assert sum("'red oak'" in note and "classes" in note for note in notes) == count, other
+    path.write_text("a,kind\n1,red oak\n2,red oaks\n3,C\n4,C++\n5,Red oak\n")
+    assert len(open_source([path], "kind").class_names) == 4
+    path.write_text(f"a,kind\n1,red oak\n2,{other}\n")
+    with raises(DataError, column="kind", match="one category or two"):
+        open_source([path], "kind")
 
 
 def test_candidates_for_the_label(table: Any) -> None:

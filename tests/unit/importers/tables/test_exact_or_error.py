@@ -112,6 +112,11 @@ def test_an_unambiguous_file_needs_no_option(read, name):
 
 # Text, the cell that the error shows, and the first feature for each option that it names
 AMBIGUOUS = {
+    "three decimals": (
+        column(["1.250", "2.500"], ";"),
+        "1.250",
+        {"--read x=point": [1.25, 2.5], "--read x=comma": [1250, 2500]},
+    ),
     "point": (
         column(["345", "1.234"], ";"),
         "1.234",
@@ -185,7 +190,6 @@ NOTED = {
     "some units": (column(["5 km", "12"]), [5, 12], "--read x=word", [0, 1]),
     "none": (column(["Drug", "None"]), [1, NAN], "--read x=class", [1, 0]),
     "Nadi": (column(["LAX", "NAN"]), [1, 0], "--missing-value x=NAN", [1, NAN]),
-    "points": (column(["1.250", "2.500"], ";"), [1.25, 2.5], "--read x=comma", [1250, 2500]),
 }
 
 

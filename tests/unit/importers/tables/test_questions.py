@@ -58,12 +58,18 @@ def shard(capsys, *options):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_command_in_the_error_succeeds(capsys, seed):
+def test_one_error_has_all_questions_and_assumes_no_answer(capsys, seed):
     names = Random(seed).sample(sorted(FEATURES), 5)
     write({name: FEATURES[name] for name in names} | {"x": REALS, "y": LABELS[seed % 5]})
     status, message = shard(capsys)
     assert status == 1 and all(f"column {name!r}" in message for name in names)
-    assert main(shlex.split(message.rpartition("run: mpidl ")[2])) == 0
+    assert "run: mpidl" not in message
+
+
+@pytest.mark.parametrize("labels", LABELS[:4])
+def test_the_command_for_empty_cells_succeeds(capsys, labels):
+    write({"gap": FEATURES["gap"], "x": REALS, "y": labels})
+    assert main(shlex.split(shard(capsys)[1].rpartition("run: mpidl ")[2])) == 0
 
 
 CASES = [{name: cells, "y": LABELS[0]} for name, cells in FEATURES.items()]
