@@ -38,6 +38,10 @@ class KeyColumns(NamedTuple):
     read: Callable[[str], NDArray[Any] | None]
     identifies: Callable[[str], bool]
 
+    def only_ids(self) -> KeyColumns:
+        """Return the columns that denote ids or times."""
+        return self._replace(names=list(filter(self.identifies, self.names)))
+
 
 @dataclass(frozen=True, eq=False)
 class SharedColumn:

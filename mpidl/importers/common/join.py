@@ -100,8 +100,11 @@ class RowJoin:
             return self._join(combine_columns([self._read_key(each, shared) for each in self.key]))
         evidence = [column for column in shared if not column.is_quantity]
         repeated = [c for c in evidence if not (c.is_weak or (c.is_key and c.codes.is_unique))]
-        if not any(c.identifies and c.codes.is_unique and not c.running_sides for c in evidence):
-            evidence += find_renamed_keys(self.inputs.columns, self.labels.columns)
+        # An id that counts the rows of a side may match by chance, and then has rivals.
+        ids = [column for column in evidence if column.identifies and column.codes.is_unique]
+        if running := min((column.running_sides for column in ids), default=2):
+            sides = self.inputs.columns, self.labels.columns
+            evidence += find_renamed_keys(*(s.only_ids() if running == 1 else s for s in sides))
         if not all(column.codes.is_aligned for column in evidence):
             evidence += find_compound_keys(repeated)
         differing = [column for column in evidence if not column.codes.is_aligned]
@@ -116,8 +119,8 @@ class RowJoin:
             return self._pair_files()._replace(keys=evidence)
         if self._has_two_lists:
             files = self._compare_files().codes
-            sides = zip(files, (self.inputs, self.labels), strict=True)
-            repeated.append(SharedColumn("", *(np.repeat(codes, s.rows) for codes, s in sides)))
+            codes = zip(files, (self.inputs, self.labels), strict=True)
+            repeated.append(SharedColumn("", *(np.repeat(each, s.rows) for each, s in codes)))
         keys = find_compound_keys(repeated) or [combine_columns(repeated or differing)]
         return self._join(keys[0], keys)
 

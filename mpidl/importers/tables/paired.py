@@ -90,8 +90,7 @@ class PairedTable(StoredTable):
         shared_columns = {name: shared[name] for name in others if name in shared}
         columns = _compare_columns(ours.columns, theirs.columns, shared_columns, roles)
         if not (named or roles.key):  # any other column may be a label
-            ids = list(filter(theirs.columns.identifies, theirs.columns.names))
-            theirs = theirs._replace(columns=theirs.columns._replace(names=ids))
+            theirs = theirs._replace(columns=theirs.columns.only_ids())
         join = RowJoin(ours, theirs, roles.by_position, roles.skips_unmatched, roles.key)
         pairs = join.pair([*columns.values()])
         pairs = self._without_empty_rows(pairs) if not (shared or pairs.keys) else pairs
@@ -270,7 +269,7 @@ def _to_keys(cells: Any) -> NDArray[Any]:
     """Convert a result of `read_columns` to numbers, times or strings."""
     cells = cells.combine_chunks() if isinstance(cells, arrow.ChunkedArray) else cells
     if arrow.types.is_timestamp(cells.type):
-        times = to_numpy(cells.cast(arrow.int64())).view("M8[us]")
+        times = to_numpy(cells.cast(arrow.int64())).view(f"M8[{cells.type.unit}]")
         return np.where(to_numpy(cells.is_null()), np.datetime64("NaT"), times)
     if is_text(cells.type) or arrow.types.is_null(cells.type):
         return np.array([text or "" for text in cells.to_pylist()], object)

@@ -5,6 +5,7 @@ Each file is parsed separately, and the columns are then concatenated in memory.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -21,7 +22,7 @@ from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import LABEL_NAMES, SHOWN_FILES, Roles, name_files
 from mpidl.errors import DataError
 from mpidl.importers.tables.arrays import to_arrow
-from mpidl.importers.tables.columns.dates import dates_to_seconds
+from mpidl.importers.tables.columns.dates import dates_to_seconds, is_text
 from mpidl.importers.tables.columns.encoding import Encoder, spell
 from mpidl.importers.tables.columns.kinds import (
     Column,
@@ -233,13 +234,23 @@ def read_columns(
             pieces[name].append(batch[name])
         for name, specified, _, gaps, _ in wanted:
             about = Column(name, scan.profiles[name], specified, where=where, marks=marks)
-            pieces[name].append(_typed(batch[name], about, gaps, shifted(file.place, start)))
+            cells = _keep_nanoseconds(batch[name], about) if is_paired else None
+            place = shifted(file.place, start)
+            pieces[name].append(_typed(batch[name], about, gaps, place) if cells is None else cells)
     return columns | {name: arrow.concat_arrays(pieces.pop(name)) for name in kept}
 
 
 def _find_lists(file: StoredTable, names: Collection[str]) -> list[str]:
     fields = zip(file.names, file.schema, strict=True)
     return [name for name, field in fields if name in names and is_array(field.type)]
+
+
+def _keep_nanoseconds(cells: Any, about: Column) -> Any:
+    """Return times that may be keys finer than the microseconds of `_typed`; else return None."""
+    if arrow.types.is_timestamp(cells.type) and cells.type.unit == "ns":
+        return cells.cast(arrow.timestamp("ns"))
+    first = about.profile.first.get("date", ("", ""))[1]
+    return _texts(cells) if is_text(cells.type) and re.search(r":\d\d\.\d{7}", first) else None
 
 
 def _typed(cells: Any, about: Column, gaps: Sequence[str], place: Place) -> Any:
@@ -256,7 +267,9 @@ def _typed(cells: Any, about: Column, gaps: Sequence[str], place: Place) -> Any:
         return to_arrow(numbers) if is_exact else _texts(cells)
     if profile.dates == profile.cells:
         seconds = dates_to_seconds(cells, decide(about).form)
-        stamps = to_arrow(np.nan_to_num(seconds * 1e6).astype(np.int64)).cast(arrow.timestamp("us"))
+        stamps = to_arrow(np.nan_to_num(np.rint(seconds * 1e6)).astype(np.int64)).cast(
+            arrow.timestamp("us")
+        )
         gap = arrow.nulls(1, stamps.type)[0]
         return compute.if_else(to_arrow(np.isnan(seconds)), gap, stamps)
     return _texts(cells)
@@ -271,6 +284,8 @@ def _texts(cells: Any) -> Any:
 def _join(pieces: Sequence[Any], rows: Sequence[int]) -> Any:
     """Concatenate a column over all files, with nulls for files that lack it."""
     kinds = {piece.type for piece in pieces if piece is not None} or {arrow.null()}
+    if len(kinds) > 1 and all(map(arrow.types.is_timestamp, kinds)):
+        kinds = {arrow.timestamp("ns")}
     if len(kinds) > 1:  # numbers in one file, and words in another
         pieces = [None if piece is None else _texts(piece) for piece in pieces]
         kinds = {arrow.string()}

@@ -183,3 +183,15 @@ def test_close_numbers_match_only_if_one_is_the_other_rounded():
     coarse = np.array([0.333333, np.float32(0.1), 59060.1, 59030.133, 59000.123])
     codes, _ = encode_keys(fine, coarse)
     assert (codes.inputs == codes.labels[::-1]).tolist() == [True, False, True, True, True]
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "step"),
+    [("parquet", "parquet", 10), ("csv", "csv", 10), ("parquet", "csv", 1000)],
+)
+def test_times_may_differ_by_nanoseconds(shell, ours, theirs, step):
+    times = START + (ROWS * step).astype("m8[ns]")
+    write(f"x.{ours}", {"time": times, "speed": ROWS + 0.25})
+    write(f"y.{theirs}", {"time": times[ORDER], "drag": ORDER + 0.5})
+    shell(f"shard x.{ours} --label-files y.{theirs} --out data")
+    assert_paired()
