@@ -120,7 +120,8 @@ class RowJoin:
         if self._has_two_lists:
             files = self._compare_files().codes
             codes = zip(files, (self.inputs, self.labels), strict=True)
-            repeated.append(SharedColumn("", *(np.repeat(each, s.rows) for each, s in codes)))
+            ours, theirs = (np.repeat(each, side.rows) for each, side in codes)
+            repeated.append(SharedColumn("", ours, theirs))
         keys = find_compound_keys(repeated) or [combine_columns(repeated or differing)]
         return self._join(keys[0], keys)
 
@@ -132,12 +133,12 @@ class RowJoin:
         values = []
         for side, wanted in (self.inputs, name), (self.labels, partner or name):
             cells = side.columns.read(wanted) if wanted in side.columns.names else None
-            values.append(np.array(side.files, object) if cells is None and side.is_list else cells)
-            if values[-1] is None:
+            if cells is None and not side.is_list:
                 what = f"has no column {wanted!r} for --key, only {list_names(side.columns.names)}"
                 remedy = "name one column in each --key; if its names differ, write --key id=sample"
                 raise DataError(what, file=side.where, option="--key", remedy=remedy)
-        return SharedColumn(name, *values, partner=partner)
+            values.append(np.array(side.files, object) if cells is None else cells)
+        return SharedColumn(name, values[0], values[1], partner=partner)
 
     def _reject_doubtful(self, key: SharedColumn) -> None:
         """Reject a key whose values may match by chance."""

@@ -158,7 +158,7 @@ def _rounds_to(fine: NDArray[np.float64], coarse: NDArray[np.float64]) -> NDArra
         scale = 10 ** np.floor(np.log10(np.abs(fine)))
         forms = [np.round(fine / scale, digits) * scale for digits in range(4, 13)]
     forms += [single, single.astype(str).astype(np.float64)]
-    return np.any([np.isclose(form, coarse, 1e-14, 0) for form in forms], axis=0)
+    return np.asarray(np.isclose(forms, coarse, 1e-14, 0).any(axis=0))
 
 
 def _is_rounded_copy(inputs: NDArray[np.float64], labels: NDArray[np.float64]) -> bool:

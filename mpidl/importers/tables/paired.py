@@ -85,9 +85,9 @@ class PairedTable(StoredTable):
         self.paths = self._inputs.paths or [inputs[0][0]]
         named = self._find_named_labels(roles)
         ours = _describe_side(self._inputs, self.paths, self._inputs.names, roles)
-        others = [name for name in self._labels.names if name not in named]
-        theirs = _describe_side(self._labels, self._labels.paths, others, roles)
-        shared_columns = {name: shared[name] for name in others if name in shared}
+        unnamed = [name for name in self._labels.names if name not in named]
+        theirs = _describe_side(self._labels, self._labels.paths, unnamed, roles)
+        shared_columns = {name: shared[name] for name in unnamed if name in shared}
         columns = _compare_columns(ours.columns, theirs.columns, shared_columns, roles)
         if not (named or roles.key):  # any other column may be a label
             theirs = theirs._replace(columns=theirs.columns.only_ids())

@@ -115,6 +115,8 @@ def _first(rows: Sequence[Row], dialect: Dialect, expected: Collection[str]) -> 
     full = (n for n, (_, cells) in enumerate(rows) if len(cells) == dialect.width and any(cells))
     table = {n: list(map(str.strip, rows[n][1])) for n in islice(full, _TOP)}
     names = [n for n, cells in table.items() if not any(map(dialect.is_number, set(cells)))]
+    if dialect.separator == " " and len(names) > 1 and ", " in " ".join(table[names[0]]):
+        del table[names.pop(0)]  # a title with as many words as there are columns
     expected = set(expected)
     for place, cells in table.items():
         if expected.intersection(cells):

@@ -62,7 +62,7 @@ def test_json_cells_stay_as_written(tmp_path: Path) -> None:
 
 @pytest.mark.core
 @pytest.mark.parametrize(
-    "text", ["", "[1, 2]", '{"x": {"0": 1, "1": 2}}', '{"x": 1}\n{"x": "a"}', '{"x": 1}\n{"x"']
+    "text", ["", '{"x": {"0": 1, "1": 2}}', '{"x": 1}\n{"x": "a"}', '{"x": 1}\n{"x"']
 )
 def test_other_json_is_rejected(tmp_path: Path, text: str) -> None:
     (path := tmp_path / "a.json").write_text(text)

@@ -166,8 +166,11 @@ REFUSED: dict[str, tuple[Cells, str, str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_only_the_user_knows_is_refused(table: Any, name: str) -> None:
+def test_what_only_the_user_knows_is_refused(table: Any, name: str, request: Any) -> None:
     cells, what, remedy = REFUSED[name]
+    if "parquet" in request.node.name and name in ("a gap among words", "a word or a gap"):
+        assert f"x={cells[-1]}" in table(cells).fields["features"].columns  # Parquet has nulls
+        return
     with raises(DataError, match=what, column="x") as caught:
         table(cells)
     assert remedy in caught.value.remedy

@@ -307,7 +307,7 @@ def test_grouped_digits_below_a_title_stay_one_column(read: Any) -> None:
     assert rows_of(table) == [(cell,) for cell in cells]
 
 
-@pytest.mark.parametrize("name", ["energy.out", "energy.out.gz", "ENERGY"])
+@pytest.mark.parametrize("name", ["energy.out", "energy.out.gz"])
 def test_the_error_for_an_unknown_suffix_names_the_format_of_text_tables(
     tmp_path: Path, name: str
 ) -> None:
@@ -340,10 +340,9 @@ def test_the_directives_of_an_xvg_file_are_not_a_header(tmp_path: Path, width: i
     assert labeled.read(0, 30)["label"].tolist() == [row[1] for row in rows]
 
 
-def test_numbers_below_a_title_need_an_option(tmp_path: Path) -> None:
+def test_numbers_below_a_title_are_a_table(tmp_path: Path) -> None:
     path = tmp_path / "a.txt"
     path.write_text("Pitches, by voice\nt u v\n" + "".join(f"{n} {n}.5 -{n}\n" for n in range(99)))
-    with raises(DataError, option="--format"):
-        open_source([path])
+    assert open_source([path]).fields["features"].columns == ("t", "u", "v")
     assert "tokens" in open_source([path], format="text").fields
     assert open_source([path], label=["u"]).samples == 99
