@@ -84,8 +84,7 @@ class Roles:
         label_files: The tables whose rows hold the labels of the input tables.
         skips_unmatched: Leave out the inputs and the labels whose keys have no partner.
         key: The columns by which `label_files` are joined, each as NAME or INPUTS=LABELS.
-        is_side: Whether these are only the inputs or only the labels, so that the options may name
-            arrays and columns of other files.
+        is_side: Whether these are only the inputs or the labels; options may concern the others.
         trims: Whether the caller omits samples that `rows` includes.
         keeps_bad_cells: Read a table's unusable cells as NaN or infinity, for a caller that omits
             their samples.
