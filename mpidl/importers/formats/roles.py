@@ -257,11 +257,8 @@ def check_plan_applies(source: Source, roles: Roles, where: str) -> Source:
         kind = specified.array(name).kind
         is_of_labels = kind in ("class", "word") and source.fields[name].role != "label"
         if is_of_labels or kind in ("date", "text"):
-            notes.append(
-                f"--read {name}={kind} has no effect on an array that is not a label"
-                if is_of_labels
-                else f"--read {name}={kind} has no effect on an array"
-            )
+            which = " that is not a label" * is_of_labels
+            notes.append(f"--read {name}={kind} has no effect on an array{which}")
     given = [specified.axes, *(array.axes for array in specified.arrays.values() if not array.why)]
     if not roles.is_trained and any(axes.count("sample") > 1 for axes in given):
         raise DataError(

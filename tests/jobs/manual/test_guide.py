@@ -194,7 +194,7 @@ def test_security(terminal, keys, seal, other, sign, messages):
 
 
 @pytest.mark.slow
-@checks(DATA, sweep="permutation(12)", shard="--label-files results.csv", shown="inputs by 'file'")
+@checks(DATA, sweep="permutation(12)", shard="--label-files results.csv", shown="samples by 'file'")
 def test_simulations_with_a_table_of_results(terminal, sweep, shard, shown):
     terminal.python(sweep)
     terminal.assert_shown(shown, terminal.run(shard))
