@@ -20,6 +20,7 @@ from mpidl.data.schema.grids_file import MAX_REPEATED_VALUES
 from mpidl.data.schema.missing import are_all_finite, fill_masked
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan, Role
 from mpidl.data.schema.sequences import to_utf8
+from mpidl.data.schema.unit_spellings import is_same_unit
 from mpidl.data.sources.axes import Dimension, name_axes
 from mpidl.data.sources.channels import channels_last, guess_axes
 from mpidl.data.sources.grids.reading import CoordinateVariable, build_field_grid
@@ -265,6 +266,8 @@ class FieldDeclaration:
         require_same_types(*types, "the dataset", "the new samples")
         for name in local.fields:
             before, now = (self._list_declared(schema, name) for schema in (dataset, local))
+            if is_same_unit(dataset.fields[name].units or "?", local.fields[name].units or "?"):
+                now.pop("units", None)
             for option in (option for option in now if now[option] != before[option]):
                 what = f"the {option} of field {name!r} must be as in the dataset"
                 if option in ("axes", "units"):
