@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any
@@ -44,24 +44,37 @@ def are_marks(numbers: NDArray[np.number]) -> NDArray[np.bool_]:
     return np.isin(single, _SINGLE)
 
 
-def find_mark(marks: Iterable[float], low: float, high: float) -> tuple[float, bool] | None:
+def find_mark(
+    marks: Iterable[float], low: float, high: float, levels: Collection[float] = ()
+) -> tuple[float, bool] | None:
     """Return the first sentinel far outside the data range, and whether it may not pass as data.
 
     Args:
         marks: Sentinel values that occur in the data.
         low: Minimum of all other values.
         high: Maximum of all other values.
+        levels: All other values, if there are only a few.
     """
     if low > high:
         return None
     span = high - low
     for mark in marks:
+        if _continues_sweep(mark, low, high, levels):
+            continue
         if mark < min(0, low) and (low >= 0 or low - mark > span):
             return mark, True
         if mark - high > span:
             # Measurements reach 99 more often than 999, so it must be further away.
             return mark, mark >= 999 or mark - high > 3 * span > 0
     return None
+
+
+def _continues_sweep(mark: float, low: float, high: float, levels: Collection[float]) -> bool:
+    """Return whether a value is at most two steps beyond the others on a logarithmic scale."""
+    if abs(mark) > 1e19 and max(low / mark, high / mark) > 0.0099:  # as among densities
+        return True
+    ratios = sorted(mark / level for level in levels if level * mark > 0)
+    return len(ratios) > 2 and ratios[0] <= (ratios[-1] / ratios[0]) ** (2 / (len(ratios) - 1))
 
 
 @dataclass
@@ -215,6 +228,9 @@ def find_missing(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
     return is_missing
 
 
+UNLABELED = "/unlabeled"  # the key under which a batch marks the samples that have no target
+
+
 def mask_name(field: str) -> str:
     """Return the key under which a batch has the mask of a field's imputed values."""
     return f"{field}/missing"  # no field has a slash in its name
@@ -231,8 +247,10 @@ def replace_missing(array: NDArray[Any], numbers: Sequence[Any], fill: Fill | No
     bad = find_missing(array, fill)
     if bad.any():
         exact = np.array(numbers)
-        whole = exact if array.dtype.kind == "f" else np.rint(exact)
-        np.copyto(array, whole.astype(array.dtype), where=bad)
+        if array.dtype.kind != "f":  # it keeps its fill value instead of NaN
+            bad &= ~np.isnan(exact)
+            exact = np.rint(np.nan_to_num(exact))
+        np.copyto(array, exact.astype(array.dtype), where=bad)
 
 
 def stand_ins(field: Field, statistics: Statistics) -> tuple[float, ...]:
