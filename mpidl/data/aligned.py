@@ -30,6 +30,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.sentinels import pool_findings
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.data.storage.reader import Reader
 
@@ -133,7 +134,8 @@ def _with_alignments(manifest: Manifest, alignments: Alignments) -> Manifest:
 
 def _align_field(stored: Field, alignment: GridAlignment) -> Field:
     """Return a field whose shape, axis names and statistics follow its values."""
-    field = replace(stored, shape=alignment.permute(stored.shape))
+    field = pool_findings(stored, [stored], by_column=False)
+    field = replace(field, shape=alignment.permute(stored.shape))
     if stored.axis_names:
         field = replace(field, axis_names=alignment.permute(stored.axis_names))
     if (known := stored.statistics) is None:

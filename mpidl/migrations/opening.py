@@ -47,6 +47,7 @@ FORMATS = {
             12: "0.12.0",
             13: "0.13.0",
             14: "0.15.0",
+            15: "0.16.0",
         },
     ),
     "checkpoint": Format(
@@ -89,7 +90,8 @@ FORMATS = {
     "file event": Format("each line in `file-events/*` of a script's run", {1: "0.7.0"}),
     "job record": Format("the `*.json` of a submitted job, in `MPIDL_JOBS`", {1: "0.2.0"}),
     "run outcome": Format(
-        "`comparison.bin`, `baselines.bin`, `pictures.bin`, `ranges.bin`, `errors.bin` of a run",
+        "`comparison.bin`, `baselines.bin`, `pictures.bin`, `ranges.bin`, `errors.bin`, "
+        "`samples.bin` of a run",
         {1: "0.8.0"},
     ),
     "flight record": Format("the record of one rank in `*.flight`", {2: "0.2.0"}),

@@ -10,10 +10,19 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec import UNSET
 from numpy.typing import NDArray
 
 from mpidl.base.log import logger
 from mpidl.base.messages import MessageText, Option, Phrase, list_names
+from mpidl.data.prepare.findings import (
+    MAX_CHANNELS,
+    ColumnSummary,
+    find_sentinel_limits,
+    find_suspect,
+    list_levels,
+    shorten,
+)
 from mpidl.data.schema.axes import MAP_AXES, channels_of, find_level_axes
 from mpidl.data.schema.field import (
     MAX_CLASSES,
@@ -21,15 +30,17 @@ from mpidl.data.schema.field import (
     LevelMoments,
     Shape,
     Statistics,
+    Suspect,
     has_overflowed,
     is_one_hot,
     plain_name,
 )
-from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
+from mpidl.data.schema.missing import are_marks, stand_ins
 from mpidl.data.schema.moments import Moments, find_unmarked_range, statistics_of
-from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
+from mpidl.data.schema.sentinels import describe_suspect
 from mpidl.data.schema.windows import past_name
 from mpidl.data.sources.questions import IMPUTE, or_opener, suggest_option
 from mpidl.data.sources.source import Source
@@ -58,6 +69,7 @@ class Tally:
         extent: Minimum and maximum, ignoring common sentinel values.
         level_axes: The result of `find_level_axes`.
         levels: The moments and segments by these axes, if there are any.
+        columns: The extremes and gaps of each column of `moments`.
     """
 
     moments: Moments | None = None
@@ -69,6 +81,7 @@ class Tally:
     segments: dict[int, Moments] = dataclasses.field(default_factory=dict)
     level_axes: tuple[int, ...] = ()
     levels: Tally | None = None
+    columns: ColumnSummary | None = None
 
     @classmethod
     def of(cls, field: Field, *, imputes: bool = False) -> Tally:
@@ -90,10 +103,11 @@ class Tally:
             part: The shape of a whole sample and a box in it, if `array` has only that box.
         """
         if self.moments is not None:
-            before = self.moments.count.sum()
+            before = self.moments.count.copy()
             self.moments.add(array)
-            self.missing += array.size - int(self.moments.count.sum() - before)
-            self._widen(array)
+            gaps = array.size // len(before) - (self.moments.count - before)
+            self.missing += int(gaps.sum())
+            self._widen(array, gaps > 0)
             if self.levels is not None and (moments := self.levels.moments) is not None:
                 axes = [axis + 1 for axis in self.level_axes]
                 by_level = np.moveaxis(array, axes, range(len(axes)))
@@ -120,14 +134,38 @@ class Tally:
         if self.levels is not None:
             self.levels.finish_segment(number)
 
-    def _widen(self, array: NDArray[Any]) -> None:
-        """Update the minimum and maximum in `extent`, ignoring sentinel values such as -999."""
+    def _widen(self, array: NDArray[Any], has_gaps: NDArray[np.bool_]) -> None:
+        """Update `columns` and `extent` with an array that `moments` already includes."""
         assert self.moments is not None
-        bounds = np.array([self.moments.smallest.min(), self.moments.largest.max()])
-        if are_marks(bounds).any():
-            bounds = find_unmarked_range(array)
-        low, high = bounds.tolist()
-        self.extent = (min(self.extent[0], low), max(self.extent[1], high))
+        low = np.tile(self.moments.smallest, (2, 1))
+        high = np.tile(self.moments.largest, (2, 1))
+        marked = np.flatnonzero(are_marks(low[0]) | are_marks(high[0]))
+        levels = {}
+        if len(marked) > MAX_CHANNELS:  # as in a map with a land mask
+            low[1, marked], high[1, marked] = find_unmarked_range(array)
+        else:
+            for column in marked:
+                values = array[..., column] if len(has_gaps) > 1 else array
+                low[1, column], high[1, column] = find_unmarked_range(values)
+                levels[int(column)] = list_levels(values)
+        self.columns = ColumnSummary(low, high, has_gaps, levels).merged(self.columns)
+        low, high = self.columns.low[1], self.columns.high[1]
+        self.extent = (float(low.min()), float(high.max()))
+
+
+def summarize_columns(tallies: Sequence[Tally]) -> ColumnSummary | None:
+    """Return the merged `Tally.columns`; None if the field has no statistics."""
+    merged = None
+    for tally in tallies:
+        if tally.columns is not None:
+            merged = tally.columns.merged(merged)
+            continue
+        for moments in tally.segments.values():  # a stored tally may lack them
+            low = np.array(np.broadcast_arrays(moments.smallest, tally.extent[0]))
+            high = np.array(np.broadcast_arrays(moments.largest, tally.extent[1]))
+            has_gaps = np.full(low.shape[1], tally.missing > 0)
+            merged = ColumnSummary(low, high, has_gaps).merged(merged)
+    return merged
 
 
 def merge_tallies(tallies: Sequence[Tally]) -> Tally:
@@ -139,6 +177,7 @@ def merge_tallies(tallies: Sequence[Tally]) -> Tally:
         values=set(sorted(set().union(*(tally.values for tally in tallies)))[: 2 * MANY]),
         extent=(min(t.extent[0] for t in tallies), max(t.extent[1] for t in tallies)),
         level_axes=tallies[0].level_axes,
+        columns=summarize_columns(tallies),
     )
     for tally in tallies:
         for moments in _list_segments([tally]):
@@ -242,7 +281,7 @@ def complete_fields(
     *,
     missing: bool = False,
     optional: Collection[str] = (),
-    label_columns: Sequence[str] = (),
+    plan: ReadingPlan | None = None,
     is_split: bool = False,
     allows_overflow: bool = False,
 ) -> dict[str, Field]:
@@ -255,7 +294,7 @@ def complete_fields(
         missing: Features may lack values, see `Source.missing`.
         optional: Labels that were guessed from their names. If one does not hold valid classes, it
             gets the role "other" instead of causing an error.
-        label_columns: The table columns of the field "label", by which messages refer to it.
+        plan: How the samples were read, with the user's options.
         is_split: Whether the caller will call `note_values` for all splits together.
         allows_overflow: Omit statistics that overflow, instead of raising an error.
 
@@ -263,6 +302,10 @@ def complete_fields(
         DataError: Labels cannot be classes, or values are too large for statistics.
     """
     completed = {}
+    plan = plan or OPEN
+    label_columns = plan.label_columns
+    labels = [name for name, field in fields.items() if field.role == "label"]
+    has_label_gaps = any(part[name].missing for name in labels for part in parts)
     for name, field in fields.items():
         tallies = [part[name] for part in parts]
         shown = name_in_source(name, label_columns)
@@ -288,6 +331,7 @@ def complete_fields(
         if counted:
             is_masked = field.role == "label" and any(tally.missing for tally in tallies)
             field = _with_statistics(shown, field, counted, missing=missing or is_masked)
+            field = _with_findings(name, field, tallies, plan, has_label_gaps=has_label_gaps)
             if has_overflowed(field) and not allows_overflow:
                 raise DataError(
                     f"computing the standard deviation of {shown!r} overflows: it exceeds float64",
@@ -298,22 +342,51 @@ def complete_fields(
             field = msgspec.structs.replace(field, fill=None)
         completed[name] = field
     if not is_split:
-        note_values(completed, {"": parts}, label_columns)
+        note_values(completed, {"": parts}, plan)
     return completed
+
+
+def _with_findings(
+    name: str, field: Field, tallies: Sequence[Tally], plan: ReadingPlan, *, has_label_gaps: bool
+) -> Field:
+    """Return the field with its sentinels and complete columns, from the tallies of all splits."""
+    summary = summarize_columns(tallies)
+    assert summary is not None
+    summary = summary.of_quantities(field)
+    suspect, is_sure = _find_suspect(name, field, tallies, plan) or (None, False)
+    is_complete = ~summary.has_gaps & (has_label_gaps and bool(field.missing))
+    return msgspec.structs.replace(
+        field,
+        suspect=suspect if suspect and is_sure else UNSET,
+        sentinel_limits=UNSET if field.dtype == "uint8" else find_sentinel_limits(summary),
+        complete=shorten(is_complete.tolist()) if is_complete.any() else UNSET,
+    )
+
+
+def _find_suspect(
+    name: str, field: Field, tallies: Sequence[Tally], plan: ReadingPlan
+) -> tuple[Suspect, bool] | None:
+    """Return `find_suspect`, unless the user or the reader of a table has decided."""
+    is_table = plan.columns or (field.columns and field.role == "feature")
+    if is_table or plan.array(name).kind == "number" or not (summary := summarize_columns(tallies)):
+        return None
+    return find_suspect(summary.of_quantities(field))
 
 
 def note_values(
     fields: Mapping[str, Field],
     splits: Mapping[str, Sequence[Mapping[str, Tally]]],
-    label_columns: Sequence[str] = (),
-    plan: ReadingPlan | None = None,
+    plan: ReadingPlan,
+    *,
+    has_options: bool = False,
 ) -> None:
     """Log the missing, constant and doubtful values of each field, once for all splits.
 
     Args:
         fields: The result of `complete_fields` for one of the splits.
         splits: The tallies of each split, from each rank.
-        plan: How the samples were read, if they come from files to which options apply.
+        plan: As for `complete_fields`.
+        has_options: Whether a command reads files, so that its options can settle a sentinel.
 
     Raises:
         DataError: An array of such files has an undeclared sentinel value.
@@ -328,7 +401,7 @@ def note_values(
                 by_split[split] = _list_segments(counted)
         if not tallies or has_overflowed(field):
             continue
-        shown = name_in_source(name, label_columns)
+        shown = name_in_source(name, plan.label_columns)
         moments = [each for segments in by_split.values() for each in segments]
         _note_gaps(shown, field, moments, sum(tally.missing for tally in tallies))
         statistics = statistics_of(moments, field.shape)
@@ -341,9 +414,10 @@ def note_values(
         elif constant:
             logger.info(f"{subject} is constant within {' and '.join(constant)}")
         _note_coarse(shown, field, statistics)
+        finding = _find_suspect(name, field, tallies, plan)
+        if finding and name not in map(past_name, fields):  # the label has the same values
+            _report_suspect(name, field, finding[0], has_options=has_options)
         if not of_table:
-            if name not in map(past_name, fields):  # the label has the same values
-                _check_marks(name, field, _find_extent(moments), tallies, plan)
             _note_float_classes(name, field, _find_extent(moments))
 
 
@@ -462,32 +536,19 @@ def advise_on_gaps(field: Field) -> str:
     return MessageText("add ", IMPUTE, f", so that {effect}; or repair or remove that sample")
 
 
-def _check_marks(
-    name: str,
-    field: Field,
-    extent: tuple[float, float],
-    tallies: Sequence[Tally],
-    plan: ReadingPlan | None,
-) -> None:
+def _report_suspect(name: str, field: Field, suspect: Suspect, *, has_options: bool) -> None:
     """Reject or note a minimum or maximum that looks like an undeclared sentinel, such as -999."""
-    if plan and plan.array(name).kind == "number":
-        return
-    low = min(tally.extent[0] for tally in tallies)
-    high = max(tally.extent[1] for tally in tallies)
-    marks = [end for end in extent if are_marks(np.array([end])).all()]
-    mark, is_sure = find_mark(marks, low, high) or (None, False)
-    if mark is None:
-        return
-    what = f"{name!r} has {mark:g}, where all others lie between {low:g} and {high:g}"
-    option = suggest_option(write_option("--missing-value", name, f"{mark:g}"))
+    what = describe_suspect(name, field, suspect)
+    option = suggest_option(write_option("--missing-value", name, f"{suspect.value:g}"))
     remedy = MessageText("if it means a missing value, add ", option, " ", IMPUTE)
-    if plan and is_sure and not plan.columns:
-        remedy = MessageText(
-            remedy, f"; if it is data, add {write_option('--read', name, 'number')}"
-        )
-        raise DataError(what, column=name, remedy=remedy)
-    effect = "the loss ignores it" if field.role == "label" else "the mean is imputed"
-    logger.info(f"{what}: {remedy}, so that {effect}")
+    if not field.suspect:
+        effect = "the loss ignores it" if field.role == "label" else "the mean is imputed"
+        logger.info(f"{what}: {remedy}, so that {effect}")
+    elif has_options:
+        confirm = f"; if it is data, add {write_option('--read', name, 'number')}"
+        raise DataError(what, column=name, remedy=MessageText(remedy, confirm))
+    else:
+        logger.info(f"{what}: no run starts on these samples until that value is confirmed")
 
 
 def _report_empty(name: str, field: Field, elements: Any) -> None:

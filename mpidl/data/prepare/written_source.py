@@ -99,6 +99,7 @@ def _past_field(name: str, label: Field, *, missing: bool) -> Field:
         reference={**(label.reference or {}), PAST: name},
         missing=stand_ins(label, label.statistics) if missing and label.statistics else (),
         present=1.0,
+        suspect=msgspec.UNSET,
     )
 
 

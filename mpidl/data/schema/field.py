@@ -159,6 +159,8 @@ Deviation = Annotated[float, Meta(ge=0)]
 Arrays = dict[str, Any]  # field -> array (n, *shape of one sample), or `Ragged`
 Encoded = Literal["bool", "text"]
 Shape = tuple[int, ...]
+_ByColumn = Annotated[tuple[float, ...], Meta(min_length=1)]
+SentinelLimits = tuple[_ByColumn, _ByColumn]
 
 
 class Statistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -244,6 +246,19 @@ class Gaps(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     row: Count = 0
 
 
+class Suspect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A value that looks like an undeclared sentinel, and the range of all other values.
+
+    Attributes:
+        column: Its position on the last axis, if it stands out only from that column.
+    """
+
+    value: float
+    low: float
+    high: float
+    column: Count | None = None
+
+
 class RaggedAxes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The axes of a field whose lengths differ between samples.
 
@@ -285,6 +300,11 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         encoded: Meaning of uint8 values: booleans, or the UTF-8 bytes of a string.
         axis_names: The meaning of each axis of a sample, if any is known.
         by_level: The statistics of each level, if the levels are not just the last axis.
+        suspect: A sentinel that nobody has declared or confirmed, so that no run may start.
+        sentinel_limits: The common sentinels from which on, downward and upward, such a value
+            cannot be data of this field. Each is a single value, or one for each column.
+        complete: If a label has gaps, whether this feature has none: a single value, or one for
+            each column. A model imputes only the other inputs.
     """
 
     dtype: str
@@ -306,6 +326,9 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     encoded: Encoded | UnsetType = UNSET
     axis_names: AxisNames | UnsetType = UNSET
     by_level: LevelMoments | UnsetType = UNSET
+    suspect: Suspect | UnsetType = UNSET
+    sentinel_limits: SentinelLimits | UnsetType = UNSET
+    complete: Annotated[tuple[bool, ...], Meta(min_length=1)] | UnsetType = UNSET
 
     @property
     def instead(self) -> tuple[float, ...]:

@@ -10,7 +10,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.field import Arrays, Field, FieldMetadata
 from mpidl.data.schema.grid import NO_GRID
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axes, ReadingPlan, TrainingData
 from mpidl.data.sources.axes import (
@@ -269,6 +269,15 @@ def guess_axes(
         )
     steps: Axes = ("time", "y", "x") if len(shape) == 3 else _OTHER[:3]
     return ArrayPlan((*before, *steps), why=SIZES)
+
+
+def may_lead_with_channels(field: Field, *, labeled: bool) -> bool:
+    """Return whether `guess_axes` would move the channels of a field, or ask for their place."""
+    empty = np.empty((0, *field.shape), field.dtype)
+    try:
+        return "channel" in guess_axes("", empty, None, "", labeled=labeled).axes[:-1]
+    except DataError:
+        return True
 
 
 def _transposed(source: Source, places: Mapping[str, tuple[int, ...]]) -> Source:

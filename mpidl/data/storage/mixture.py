@@ -17,6 +17,7 @@ from mpidl.data.schema.manifest import NAME, Manifest, new_manifest
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.sentinels import pool_findings
 from mpidl.data.storage.arrays.results import with_ragged
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
@@ -216,7 +217,7 @@ def _pooled(name: str, manifests: Sequence[Manifest]) -> Field:
     means = stand_ins(fields[0], statistics) if lacking and statistics else ()
     samples = [manifest.samples for manifest in manifests]
     return replace(
-        fields[0],
+        pool_findings(fields[0], fields),
         shape=tuple(map(max, zip(*(field.shape for field in fields), strict=True))),
         ragged=max((field.ragged for field in fields), key=lambda r: r.mean_rows if r else 0),
         encoded=fields[0].encoded if all(field.encoded for field in fields) else msgspec.UNSET,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -22,7 +21,7 @@ from mpidl.data.schema.plan import ArrayPlan, ReadingPlan, Role
 from mpidl.data.schema.sequences import to_utf8
 from mpidl.data.schema.unit_spellings import is_same_unit
 from mpidl.data.sources.axes import Dimension, name_axes
-from mpidl.data.sources.channels import channels_last, guess_axes
+from mpidl.data.sources.channels import channels_last, may_lead_with_channels
 from mpidl.data.sources.grids.reading import CoordinateVariable, build_field_grid
 from mpidl.data.sources.source import LABEL_NAMES, Source
 from mpidl.data.storage.scales import SAMPLE_AXIS
@@ -300,14 +299,12 @@ def warn_of_leading_channels(schema: SampleSchema) -> None:
     for name, described in schema.fields.items():
         if described.role == "other" or name in (schema.grids or NO_GRIDS).fields:
             continue
-        empty = np.empty((0, *described.shape), described.dtype)
-        with suppress(DataError):  # `shard` would ask the user
-            if "channel" not in guess_axes(name, empty, None, "", labeled=labeled).axes[:-1]:
-                continue
+        if not may_lead_with_channels(described, labeled=labeled):
+            continue
         example = ("time", "channel", "y", "x")[-len(described.shape) :]
         logger.warning(
-            f"{name!r} has samples of shape {described.shape}, and models will take the last axis "
-            "for its channels\n  what to do: name the axes of each field, as in "
+            f"{name!r} has samples of shape {described.shape}, so no built-in model trains on it "
+            "until its axis of channels is known\n  what to do: name the axes of each field, as in "
             f"writer.describe(axes={ {name: example} })"
         )
         return

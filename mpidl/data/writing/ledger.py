@@ -321,7 +321,12 @@ class DatasetLedger:
         schema = state.schema
         samples = sum(shard.samples for shard in state.shards)
         fields = complete_fields(
-            schema.fields, [state.tallies], samples, missing=schema.missing, allows_overflow=True
+            schema.fields,
+            [state.tallies],
+            samples,
+            missing=schema.missing,
+            plan=schema.plan,
+            allows_overflow=True,
         )
         for name, field in fields.items():
             fields[name] = replace(field, absent=absent_classes(field, name, [state.tallies]))

@@ -36,7 +36,7 @@ from mpidl.data.prepare.written_source import with_windows
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import Manifest, Shard, save_manifest, stored_fields
 from mpidl.data.schema.missing import MissingValues, with_nan
-from mpidl.data.schema.plan import OPEN
+from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.arrays.shard_index import index_file_name, write_index_file
@@ -398,6 +398,9 @@ class _Scan:
         others = (part for split in splits if split is not self for part in split.tallies)
         parts = [*self.tallies, *map(without_moments, others)]
         samples = sum(split.plan.manifest.samples for split in splits)
+        plan = (self.plan.manifest.plan or OPEN).with_words(
+            ReadingPlan(arrays=self.options.plan.arrays)
+        )
         with self.context.fail_together("describing the fields"):
             completed = complete_fields(
                 known,
@@ -405,14 +408,14 @@ class _Scan:
                 samples,
                 missing=self.plan.missing,
                 optional=self.plan.optional,
+                plan=plan,
                 is_split=True,
             )
             for name in sorted(missing.keys() - gaps):
                 self._refuse_fill_values(name)
             if self is splits[-1]:
                 tallies = {split.folder.name: split.tallies for split in splits}
-                plan = self.plan.manifest.plan or OPEN
-                note_values(completed, tallies, plan=plan.with_words(self.options.plan))
+                note_values(completed, tallies, plan, has_options=True)
         for name, counts in missing.items():
             if counts.samples and name not in gaps:
                 logger.info(counts.describe(name, fields[name].fill))

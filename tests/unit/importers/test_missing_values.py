@@ -200,7 +200,8 @@ def test_a_number_far_from_all_others_is_noted(tmp_path: Path, context: Context)
     notes: list[str] = []
     source, options = open_source([tmp_path / "a.npz"]), WriteOptions(1)
     write_dataset(source, tmp_path / "set", options, context, lambda count: None, note=notes.append)
-    assert any("'x' has -999" in note and "--missing-value x=-999" in note for note in notes)
+    assert any("'x' has -999" in note for note in notes)
+    assert load_manifest(tmp_path / "set").fields["x"].suspect.value == -999
 
 
 @pytest.mark.slow

@@ -256,7 +256,7 @@ def test_manifests_and_records_get_the_newest_versions(context):
     for stop, direct in [(2, False), (3, True), (4, False)]:
         manifest = simulate(context, stop, direct=direct)
         record = msgspec.msgpack.decode((SET / STATE).read_bytes())
-        assert (manifest.version, record["mpidl"]["format"]) == (14, 3)
+        assert (manifest.version, record["mpidl"]["format"]) == (15, 3)
 
 
 @pytest.mark.parametrize("term", ["compression", "shared", "encryption", "file_sha256"])
