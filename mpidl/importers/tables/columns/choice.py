@@ -114,7 +114,9 @@ def _trained_kinds(
 ) -> dict[str, ColumnPlan]:
     """Return plans for the columns whose type is known from the training data."""
     training = roles.training
-    kinds: dict[str, Kind | None] = dict.fromkeys(features if training.unplanned else (), "number")
+    # The other rows of a request must not decide what a value of a model's column means.
+    inputs = [n for n in features if training.unplanned or (training.features and n in roles.known)]
+    kinds: dict[str, Kind | None] = dict.fromkeys(inputs, "number")
     kinds |= dict.fromkeys(labels, training.label_kind)
     plans = {name: specified.get(name, ColumnPlan()) for name in kinds}
     return {
