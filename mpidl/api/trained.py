@@ -151,6 +151,8 @@ class Trained:
             for passed in self._pass(samples, loss):
                 for _, scored in passed.score(loss):
                     task.add(sums, scored)
+            if not sums[1]:
+                raise DataError("no sample has a label", where="y", remedy="give some labels")
             result = task.evaluation(sums)
         if (beyond := result.details.get(BEYOND_LIMITS)) is None:
             return result.record()

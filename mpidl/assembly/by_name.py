@@ -22,7 +22,8 @@ from mpidl.data.schema.grid_comparison import TRAINING_DATA, GridComparison, com
 from mpidl.data.schema.missing import fill_masked
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ranges import Indices
-from mpidl.errors import DataError, ShapeError, nearest
+from mpidl.data.schema.sentinels import NO_DATA, REPLACE, find_sentinels
+from mpidl.errors import DataError, Reason, ShapeError, nearest, with_reason
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.columns import ModelColumn, list_columns
 from mpidl.task.regression import Regression
@@ -110,6 +111,40 @@ def replace_codes(array: np.ndarray, codes: np.ndarray) -> np.ndarray:
         if xp.count_nonzero(is_code := array == xp.asarray(row)):
             array = xp.where(is_code, np.nan, array)
     return array
+
+
+def describe_value(field: FieldSpec, array: np.ndarray, is_bad: np.ndarray) -> tuple[int, str]:
+    """Return the first sample with a marked value, and that value after the name of its column."""
+    place = np.unravel_index(int(is_bad.argmax()), is_bad.shape)
+    has_column = array.ndim > 1 and len(field.columns) == array.shape[-1]
+    name = field.columns[place[-1]] if has_column else field.name
+    return int(place[0]), f"{name!r} = {array[place]}"
+
+
+def check_sentinels(field: FieldSpec, array: np.ndarray, first: int = 0, where: str = "") -> None:
+    """Reject a value such as -999 that the training data show to be no measurement.
+
+    Args:
+        first: The number of the array's first sample.
+    """
+    if (is_sentinel := find_sentinels(array, field.sentinel_limits or None)) is not None:
+        sample, value = describe_value(field, array, is_sentinel)
+        what = f"sample {first + sample} has {value}, which {NO_DATA}"
+        error = DataError(what, file=where, column=field.name, remedy=REPLACE)
+        raise with_reason(Reason.BAD_SAMPLE, error)
+
+
+def mask_sentinels(spec: InputSpec, arrays: Arrays) -> Arrays:
+    """Return the inputs with NaN for what `check_sentinels` rejects, so that a solver continues."""
+    masked = dict(arrays)
+    for field in spec.features:
+        try:
+            check_sentinels(field, arrays[field.name])
+        except DataError as error:
+            warn_of_input(spec, f"{error.what}; such values count as NaN", f"{field.name}/sentinel")
+            is_sentinel = find_sentinels(arrays[field.name], field.sentinel_limits or None)
+            masked[field.name] = np.where(cast(np.ndarray, is_sentinel), np.nan, arrays[field.name])
+    return masked
 
 
 def has_channels_first(actual: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
@@ -270,14 +305,15 @@ def _read_column(
     spec: InputSpec, name: str, values: np.ndarray, columns: Sequence[ModelColumn]
 ) -> Arrays:
     """Return the numbers of one given column, or those of each of its categories."""
+    imputes = columns[0].field.imputes(columns[0].position or 0)
     if columns[0].name != name:
         categories = [column.name.removeprefix(f"{name}=") for column in columns]
-        flags = _encode_categories(spec, name, values, categories)
+        flags = _encode_categories(spec, name, values, categories, imputes=imputes)
         return {column.name: flags[..., n] for n, column in enumerate(columns)}
     if values.dtype.kind not in "OSU":
         return {name: values}
     if len(words := (spec.plan or OPEN).column(name).words) == 2:  # for false and true
-        return {name: _encode_categories(spec, name, values, words)[..., 1]}
+        return {name: _encode_categories(spec, name, values, words, imputes=imputes)[..., 1]}
     try:
         return {name: values.astype(np.float64)}
     except (TypeError, ValueError):
@@ -292,7 +328,7 @@ def _spell(cell: object) -> str:
 
 
 def _encode_categories(
-    spec: InputSpec, name: str, values: np.ndarray, categories: Sequence[str]
+    spec: InputSpec, name: str, values: np.ndarray, categories: Sequence[str], *, imputes: bool
 ) -> np.ndarray:
     """Return one-hot values on a new last axis, which are NaN for a missing value."""
     match = match_spelling(categories, (spec.plan or OPEN).column(name).form)
@@ -302,7 +338,7 @@ def _encode_categories(
     flags = (cells[..., None] == np.array(categories)).astype(np.float32)
     is_other = ~flags.any(axis=-1)
     unknown = sorted(set(cells[is_other].tolist()) - {"", "nan", "None", "<NA>"})
-    if unknown and spec.missing:
+    if unknown and imputes:
         text = f"{name!r}: unknown categories, such as {unknown[0][:80]!r}, count as missing values"
         warn_of_input(spec, text, key=name)
     elif unknown:

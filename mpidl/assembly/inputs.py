@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 from numpy.typing import ArrayLike, NDArray
 
@@ -179,7 +180,7 @@ def choose_task(
 
         spec = scale_tensors(spec, data.tensors, manifest.fields)
     spec = keep_constants_unscaled(_as_learned(spec, config))
-    spec = _with_input_options(spec, data, features, where)
+    spec = _without_limits(_with_input_options(spec, data, features, where), config)
     task = TASKS[name](options, _name_targets(spec, manifest, reader))
     if data.spatial_weights and reader is not None:
         from mpidl.assembly.fields.spatial_weights import with_spatial_weights
@@ -192,6 +193,16 @@ def choose_task(
         logger.info(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
     _check_dimensions(task, config.model.name, config.model.chosen.samples, where)
     return task
+
+
+def _without_limits(spec: InputSpec, config: Config) -> InputSpec:
+    """Return `spec` without the sentinel limits of trusted fields, and of private data."""
+    names = spec.field_names if config.privacy.is_on else config.data.trust_fields or ()
+    features, labels = (
+        tuple(replace(f, sentinel_limits=UNSET) if f.name in names else f for f in fields)
+        for fields in (spec.features, spec.target.fields)
+    )
+    return replace(spec, features=features, target=replace(spec.target, fields=labels))
 
 
 def _has_own_module_and_loss(config: Config) -> bool:

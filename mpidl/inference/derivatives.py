@@ -132,7 +132,8 @@ class Linearization:
             gradients = _of_fields(task.spec, self._units.impute(self._arrays), dx)
         for field in task.spec.features:
             if field.missing:
-                gradients[field.name][np.isnan(host_array(self._arrays[field.name]))] = 0
+                is_nan = np.isnan(host_array(self._arrays[field.name]))
+                gradients[field.name][is_nan & ~np.isnan(field.fill_array)] = 0
         return gradients
 
     def _of_values(self, dy: Floats) -> Floats:

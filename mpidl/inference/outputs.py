@@ -15,6 +15,7 @@ from mpidl.assembly.by_name import DecodedArrays
 from mpidl.assembly.evaluate import EVALUATION, preserving_key
 from mpidl.base.registry import Registry
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.missing import UNLABELED
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns
 from mpidl.nn import Loss, Model
@@ -91,6 +92,12 @@ class Passed:
         known = vars(self).get("outputs")  # an evaluation alone keeps only one batch of them
         for rows, arrays in self.batches():
             outputs = predictor.outputs(arrays) if known is None else known[rows]
+            if UNLABELED in arrays:
+                is_labeled = ~arrays[UNLABELED]
+                if not is_labeled.any():
+                    continue
+                outputs = outputs[is_labeled]
+                arrays = {name: array[is_labeled] for name, array in arrays.items()}
             result = loss(ops.to_device(outputs), ops.to_device(task.targets(arrays)), 1)
             yield rows.start, task.scored(outputs, result, arrays)
 

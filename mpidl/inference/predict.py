@@ -15,7 +15,13 @@ from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_loss
-from mpidl.assembly.by_name import as_samples, count_field_samples, read_arrays, warn_of_input
+from mpidl.assembly.by_name import (
+    DecodedArrays,
+    as_samples,
+    check_sentinels,
+    count_field_samples,
+    read_arrays,
+)
 from mpidl.assembly.datasets import open_collate
 from mpidl.assembly.evaluate import EVALUATION, preserving_key
 from mpidl.assembly.inputs import Inputs
@@ -43,6 +49,7 @@ from mpidl.models.pretrained.processor import Processor
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.skip_path import network_inputs
+from mpidl.nn.losses.base import squeeze
 from mpidl.nn.ownership import borrowing
 from mpidl.step import StepContext
 from mpidl.task import InputSpec, Task
@@ -229,15 +236,14 @@ class Predictor:
         fields = self.spec.features
         read = read_arrays(self.spec, arrays, fields, is_lenient=True)
         for field in fields:
-            shape = read[field.name].shape[1:]
-            if shape == field.shape and field.missing and not are_all_finite(read[field.name]):
-                read[field.name] = field.impute(read[field.name])
-            elif shape != field.shape and sorted(shape) == sorted(field.shape):
-                warn_of_input(
-                    self.spec,
-                    f"{field.name!r} is reshaped from {shape} to {field.shape}\n"
-                    "  what to do: transpose its axes to that shape",
-                )
+            array = read[field.name]
+            shape = array.shape[1:]
+            if squeeze(shape) != squeeze(field.shape) and len(shape) == len(field.shape) > 1:
+                count_field_samples(read, [field])  # reshaping them would mix up their axes
+            if not isinstance(arrays, DecodedArrays):
+                check_sentinels(field, array)
+            if shape == field.shape and field.missing and not are_all_finite(array):
+                read[field.name] = field.impute(array)
         return {**arrays, **read} if isinstance(arrays, dict) else read
 
     def _encode_arrays(self, arrays: Arrays) -> Array:

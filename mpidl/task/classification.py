@@ -282,26 +282,16 @@ class Multilabel(Task):
                     column=expected.name,
                     remedy=OTHER_DATA,
                 )
-            if manifest.fields[expected.name].present < 1 and not self._has_gaps:
-                raise DataError(
-                    f"the label {expected.name!r} has missing values, but had none in training",
-                    file=where,
-                    column=expected.name,
-                    remedy="omit the samples that lack a label",
-                )
-
-    @property
-    def _has_gaps(self) -> bool:
-        return any(field.present < 1 for field in self.spec.target.fields)
 
     def loss_of_sample(self, loss: Loss) -> Loss:
-        if self._has_gaps and isinstance(loss, RegressionLoss):  # a custom loss gets NaN
-            fields = self.spec.target.fields
+        fields = self.spec.target.fields
+        has_gaps = any(field.present < 1 for field in fields)
+        if has_gaps and isinstance(loss, RegressionLoss):  # a custom loss gets NaN
             loss.present = sum(f.present * math.prod(f.shape) for f in fields) / self.labels
         return loss
 
     def loss_of_evaluation(self, loss: Loss) -> Loss:
-        if self._has_gaps and isinstance(loss, RegressionLoss):
+        if isinstance(loss, RegressionLoss):
             loss = copy(loss)
             loss.present = 1.0  # `MultilabelF1.present` has the fraction of the evaluated samples
         return super().loss_of_evaluation(loss)
@@ -326,7 +316,7 @@ class Multilabel(Task):
 
     def make_metrics(self) -> list[Metric]:
         threshold = min(max(self.options.threshold, 1e-12), 1 - 1e-12)
-        return [MultilabelF1(self.labels, math.log(threshold / (1 - threshold)), self._has_gaps)]
+        return [MultilabelF1(self.labels, math.log(threshold / (1 - threshold)))]
 
     def _select_prediction(self, outputs: Any) -> Any:
         selected = super()._select_prediction(outputs)

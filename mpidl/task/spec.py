@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import cached_property
 from itertools import zip_longest
 from typing import Any, Literal
@@ -15,7 +14,7 @@ from msgspec import UNSET, UnsetType
 from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes, channel_shape
-from mpidl.data.schema.field import Arrays, Field, is_cut, refuse_other
+from mpidl.data.schema.field import Arrays, Field, SentinelLimits, is_cut, refuse_other
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.schema.manifest import Manifest, require_dense
 from mpidl.data.schema.plan import (
@@ -24,6 +23,7 @@ from mpidl.data.schema.plan import (
     OpenerPlan,
     ReadingPlan,
 )
+from mpidl.data.schema.sentinels import list_missing_codes
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
@@ -74,6 +74,8 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         log: The scale of `data.log`, to which `mean` and `std` then refer.
         linear_scales: With `log`, the mean and the standard deviation in the data's units.
         imputed_as: The dtype in which training has imputed `missing`. Unset if it is unknown.
+        sentinel_limits: As in `Field`.
+        complete: As in `Field`.
     """
 
     name: str
@@ -95,6 +97,8 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     log: LogScale | UnsetType = UNSET
     linear_scales: tuple[Numbers, Numbers] | UnsetType = UNSET
     imputed_as: str | UnsetType = UNSET
+    sentinel_limits: SentinelLimits | UnsetType = UNSET
+    complete: tuple[bool, ...] | UnsetType = UNSET
 
     @cached_property  # read for every batch
     def arrangement(self) -> FieldAxes:
@@ -136,9 +140,21 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         return list(np.reshape(values, self.arrangement.level_shape).tolist())
 
     @cached_property
+    def input_fill(self) -> Sequence[Any]:
+        """The `fill_values` for new input: NaN in the columns that `complete` marks."""
+        if not (self.missing and self.complete):
+            return self.fill_values
+        return list(np.where(self.complete, np.nan, self.fill_values).tolist())
+
+    @cached_property
     def fill_array(self) -> np.ndarray:
-        """`fill_values` in the precision of the training data."""
-        return np.array(self.fill_values, "float64" if self.imputed_as == "float64" else "float32")
+        """`input_fill` in the precision of the training data."""
+        return np.array(self.input_fill, "float64" if self.imputed_as == "float64" else "float32")
+
+    def imputes(self, column: int) -> bool:
+        """Return whether the model replaces NaN at this position of the last axis."""
+        complete = self.complete or (False,)
+        return bool(self.missing) and not complete[column % len(complete)]
 
     @cached_property
     def gap_markers(self) -> Numbers:
@@ -192,7 +208,8 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         name: str, field: Field, mean: tuple[float, ...] = (0.0,), std: tuple[float, ...] = (1.0,)
     ) -> FieldSpec:
         """Create the spec of a field of the training data."""
-        shared = ("shape", "units", "reference", "columns", "missing", "present")
+        shared: tuple[str, ...] = ("shape", "units", "reference", "columns", "missing", "present")
+        shared += ("sentinel_limits", "complete")
         spec = FieldSpec(name, mean=mean, std=std, **{key: getattr(field, key) for key in shared})
         return msgspec.structs.replace(spec, imputed_as=field.dtype) if field.missing else spec
 
@@ -288,9 +305,11 @@ class StepData(msgspec.Struct, frozen=True):
     @staticmethod
     def of(manifest: Manifest) -> StepData:
         """Describe a dataset, without its statistics."""
+        unset = "by_level", "suspect", "sentinel_limits"
+        absent = "statistics", "extent", "gaps", "fill"
         fields = {
             name: msgspec.structs.replace(
-                field, statistics=None, extent=None, absent=(), gaps=None, by_level=UNSET, fill=None
+                field, **dict.fromkeys(unset, UNSET), **dict.fromkeys(absent), absent=()
             )
             for name, field in manifest.fields.items()
         }
@@ -551,7 +570,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         found = {}
         for field in self.features:
             names = field.columns or (field.name,)
-            columns = [_list_codes(plan, name) for name in names] if field.missing else []
+            columns = [list_missing_codes(plan, name) for name in names] if field.missing else []
             if any(columns):
                 found[field.name] = np.array(list(zip_longest(*columns, fillvalue=math.nan)))
         return found
@@ -565,19 +584,6 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     def feature_names(self) -> str:
         """The comma-separated names of the input fields, for messages."""
         return ", ".join(field.name for field in self.features)
-
-
-def _list_codes(plan: ReadingPlan, name: str) -> list[float]:
-    """Return the numbers that mark missing values in an array or a numeric column."""
-    cells = plan.missing_in(name)
-    if plan.columns:
-        column = plan.column(name)
-        cells = (*plan.missing, *column.missing) if column.kind == "number" else ()
-    codes = []
-    for cell in cells:
-        with suppress(ValueError):
-            codes.append(float(cell))
-    return codes
 
 
 def reading_spec(spec: InputSpec) -> InputSpec:
@@ -632,9 +638,9 @@ def _field_named_as(field: FieldSpec, other: FieldSpec) -> FieldSpec:
     reference = field.reference
     if other.reference:  # later releases record more metadata for the same data
         reference = {**other.reference, **(field.reference or {})}
-    field = msgspec.structs.replace(
-        field, axis_names=other.axis_names, levels=other.levels, imputed_as=other.imputed_as
-    )
+    newer = "axis_names", "levels", "imputed_as", "sentinel_limits", "complete"
+    field = msgspec.structs.replace(field, **{key: getattr(other, key) for key in newer})
+    field = msgspec.structs.replace(field, units=field.units or other.units)
     return msgspec.structs.replace(field, columns=columns, shape=shape, reference=reference)
 
 

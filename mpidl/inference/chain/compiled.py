@@ -13,6 +13,7 @@ from mpidl import nn
 from mpidl.assembly.units import UnitConverter
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.data.schema.sentinels import ROUNDING
 from mpidl.errors import MpidlError
 from mpidl.inference.chain.description import DenseChain, check_chain_task, describe_chain
 from mpidl.inference.chain.graph import DenseGraph, Matmul, NotDenseError, Scaling
@@ -117,14 +118,23 @@ def _make_plan(units: UnitConverter) -> object | None:
 
 
 def _list_codes(spec: InputSpec) -> dict[str, np.ndarray]:
-    """Return the numbers of --missing-value, and the input to which each one applies."""
+    """Return the numbers of --missing-value with their inputs, and the limits of sentinels."""
+    limits = np.full((2, sum(math.prod(field.shape) for field in spec.features)), np.nan)
     codes, inputs = [np.empty(0)], [np.empty(0, np.int64)]
     for field, numbers in zip(spec.features, number_values(spec.features), strict=True):
+        for side, by_column in enumerate(field.sentinel_limits or ()):
+            if len(by_column) in (1, numbers.shape[-1]):
+                limits[side, numbers] = np.multiply(by_column, ROUNDING)
         for row in spec._missing_codes.get(field.name, ()):
             values = np.broadcast_to(row, numbers.shape)
             codes.append(values[~np.isnan(values)])
             inputs.append(numbers[~np.isnan(values)])
-    return {"code": np.concatenate(codes), "code_input": np.concatenate(inputs)}
+    return {
+        "code": np.concatenate(codes),
+        "code_input": np.concatenate(inputs),
+        "sentinel_low": limits[0],
+        "sentinel_high": limits[1],
+    }
 
 
 def _has_plain_passes(units: UnitConverter) -> bool:

@@ -24,6 +24,7 @@ from mpidl.importers.planning.matching import fit_to_fields
 from mpidl.importers.planning.recall import Options, open_for_step
 from mpidl.inference.inputs.samples import open_as_trained
 from mpidl.task.spec import (
+    FieldSpec,
     InputSpec,
     StepData,
     reading_spec,
@@ -169,7 +170,7 @@ def _impute(source: Source, trained: Mapping[str, Field]) -> Source:
     """Replace missing values as the training loader does."""
     fields = source.fields
     imputed = {
-        name: field.instead
+        name: FieldSpec.of(name, field).input_fill if field.complete else field.instead
         for name, field in trained.items()
         if field.missing and not fields[name].ragged
         if len(field.instead) == 1 or field.shape[-1:] == fields[name].shape[-1:]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import cycle
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -13,6 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.assembly.by_name import check_sentinels, describe_value
 from mpidl.assembly.evaluate import CheckedReader
 from mpidl.base.files import reading
 from mpidl.base.messages import MessageText, Option
@@ -22,14 +22,15 @@ from mpidl.data.aligned import align_manifest, align_reader
 from mpidl.data.prepare.written_source import describe_grids
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.column_units import check_units, list_units
-from mpidl.data.schema.field import Arrays, Field, check_projections, refuse_other
+from mpidl.data.schema.field import Arrays, Field, check_projections, is_cut, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
-from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA, is_unnamed
+from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest, new_manifest, require_dense
-from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
+from mpidl.data.schema.missing import UNLABELED, find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
+from mpidl.data.schema.sentinels import find_sentinels
 from mpidl.data.sources.questions import suggest_opener
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.source import Source
@@ -49,6 +50,7 @@ from mpidl.importers.common.labels import respell_classes
 from mpidl.importers.common.series.windows import Windows, cut_series
 from mpidl.importers.opener.file import find_results
 from mpidl.importers.planning.recall import open_as_planned
+from mpidl.inference.inputs.axes import find_missing_axes, has_ambiguous_target, under_source_names
 from mpidl.inference.inputs.columns import list_unread_targets, regroup_columns
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.predict import Predictor
@@ -142,7 +144,7 @@ class RawSamples:
             "exclude a label column from the features, name it with ",
             Option("--label", "NAME"),
         )
-        if index := _find_missing_axes(shapes.get(source_name, ()), wanted.shape):
+        if index := find_missing_axes(shapes.get(source_name, ()), wanted.shape):
             action = f"return {{{wanted.name!r}: array[{index}]}}"
             remedy = f"the first axis counts the samples; to add axes, {suggest_opener(action)}"
         return DataError(
@@ -270,15 +272,18 @@ class RawSamples:
         arrays = {name: np.asarray(raw[source_name]) for name, source_name in self._names.items()}
         for field in self._spec.target.fields:
             if field.name in arrays:
-                arrays[field.name] = self._target(field, arrays[field.name], low)
+                stored = arrays[field.name]
+                arrays[field.name] = self._target(field, stored, low)
+                if (is_unlabeled := self._find_unlabeled(field, stored)).any():
+                    arrays[UNLABELED] = is_unlabeled
         for field in self._spec.features:
             if field.missing:
                 fill = self._fields[self._names[field.name]].fill
                 arrays[field.name] = arrays[field.name].copy()
                 if field.name in self.masked:
                     arrays[mask_name(field.name)] = find_missing(arrays[field.name], fill)
-                replace_missing(arrays[field.name], field.fill_values, fill)
-            self._check_feature(field.name, arrays[field.name], low)
+                replace_missing(arrays[field.name], field.input_fill, fill)
+            self._check_feature(field, arrays[field.name], low)
         if self._key:
             arrays[self._key] = np.asarray(raw[self._key])
         return arrays
@@ -301,50 +306,66 @@ class RawSamples:
             if fill is not None:
                 array = array.astype(np.promote_types(array.dtype, np.float32))
                 replace_missing(array, (np.nan,), fill)
-            self._check_real(field.name, array, low, missing=field.present < 1)
+            self._check_real(field, array, low)
             return array
         known = classes if self._renumbered is None else len(self._renumbered)
         bad = (array < 0) | (array >= known)
         ignored = getattr(self._task.options, "ignore", -1)
         if ignored >= 0:
             bad &= array != ignored
-        self._refuse(bad, field.name, array, low, f"must lie in [0, {known})")
+        bad[self._find_unlabeled(field, array)] = False
+        self._refuse(bad, field, array, low, f"must lie in [0, {known})")
         return array if self._renumbered is None else self._renumbered[array.astype(np.int64)]
 
-    def _check_real(self, name: str, array: NDArray[Any], low: int, *, missing: bool) -> None:
-        """Reject non-finite targets, and multilabel targets other than 0 and 1."""
-        if self._spec.task == "multilabel":
-            self._refuse(
-                (array != 0) & (array != 1) & ~np.isnan(array), name, array, low, "must be 0 or 1"
-            )
-        bad = np.isinf(array) if missing else ~np.isfinite(array)
-        self._refuse(bad, name, array, low, "must be finite")
+    def _find_unlabeled(self, field: FieldSpec, array: NDArray[Any]) -> NDArray[np.bool_]:
+        """Return which samples have no target at all, unless the metrics must mask these."""
+        spec, rows = self._spec, array.reshape(len(array), -1)
+        is_coded = self.source.class_names or (self.source.plan or OPEN).columns
+        if len(spec.target.fields) > 1 or field.present < 1 or any(map(is_cut, spec.features)):
+            return np.zeros(len(rows), bool)
+        is_missing = rows == -1 if spec.target.classes and is_coded else np.isnan(rows)
+        return np.asarray(is_missing.all(axis=1))
 
-    def _check_feature(self, name: str, array: NDArray[Any], low: int) -> None:
-        """Reject tokens outside the vocabulary, non-finite values and fill values."""
+    def _check_real(self, field: FieldSpec, array: NDArray[Any], low: int) -> None:
+        """Reject infinite targets and sentinels, and multilabel targets other than 0 and 1."""
+        if self._spec.task == "multilabel":
+            bad = (array != 0) & (array != 1) & ~np.isnan(array)
+            self._refuse(bad, field, array, low, "must be 0 or 1")
+        bad = np.isinf(array) if self._task.leaves_out else ~np.isfinite(array)
+        self._refuse(bad, field, array, low, "must be finite")
+        self._refuse_sentinels(field, array, low)
+
+    def _check_feature(self, field: FieldSpec, array: NDArray[Any], low: int) -> None:
+        """Reject tokens outside the vocabulary, non-finite values, fill values and sentinels."""
         if self._task.gives_tokens:
             tokens = self._spec.target.classes or 0
             bad = (array < 0) | (array >= tokens)
-            self._refuse(bad, name, array, low, f"must lie in [0, {tokens})")
+            self._refuse(bad, field, array, low, f"must lie in [0, {tokens})")
             return
         if array.dtype.kind == "f":
-            self._refuse(~np.isfinite(array), name, array, low, "must be finite")
-        if (fill := self._fields[self._names[name]].fill) is not None:
+            reason = ", since this input had no gaps in training" if field.complete else ""
+            self._refuse(~np.isfinite(array), field, array, low, f"must be finite{reason}")
+        if (fill := self._fields[self._names[field.name]].fill) is not None:
             rule = "must not be the fill value, which marks missing data"
-            self._refuse(find_fill(array, fill), name, array, low, rule)
+            self._refuse(find_fill(array, fill), field, array, low, rule)
+        self._refuse_sentinels(field, array, low)
+
+    def _refuse_sentinels(self, field: FieldSpec, array: NDArray[Any], low: int) -> None:
+        if (bad := find_sentinels(array, field.sentinel_limits or None)) is not None:
+            row = int(bad.reshape(len(bad), -1).any(axis=1).argmax())
+            check_sentinels(field, array[row:], self.source.number(low + row), self._where)
 
     def _refuse(
-        self, bad: NDArray[np.bool_], name: str, array: NDArray[Any], low: int, rule: str
+        self, bad: NDArray[np.bool_], field: FieldSpec, array: NDArray[Any], low: int, rule: str
     ) -> None:
         if bad.any():
-            place = np.unravel_index(int(bad.argmax()), bad.shape)
-            if in_table := self.source._find_bad_cell(self._names[name], low + int(place[0])):
+            row, value = describe_value(field, array, bad)
+            if in_table := self.source._find_bad_cell(self._names[field.name], low + row):
                 raise with_reason(Reason.BAD_SAMPLE, in_table)
-            number = self.source.number(low + int(place[0]))
             error = DataError(
-                f"sample {number} has {name!r} = {array[place]}, but values {rule}",
+                f"sample {self.source.number(low + row)} has {value}, but values {rule}",
                 file=self._where,
-                column=name,
+                column=field.name,
                 remedy="correct the file, or leave this sample out",
             )
             raise with_reason(Reason.BAD_SAMPLE, error)
@@ -392,16 +413,6 @@ def follow_samples(
     shapes = context.on_root(lambda: _shapes(paths, predictor.spec, options or {}), look, Shapes)
     with context.fail_together(look):
         predictor.follow(shapes)
-
-
-def _find_missing_axes(found: tuple[int, ...], wanted: tuple[int, ...]) -> str:
-    """Return the index that adds a missing sample axis or channel axis to a grid, or ""."""
-    missing = len(wanted) - len(found)
-    if not found or len(wanted) < 3:
-        return ""
-    if wanted[-1] == 1 and found[-1] != 1:
-        return {1: "..., None", 2: "None, ..., None"}.get(missing, "")
-    return "None" if missing == 1 else ""
 
 
 def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) -> Shapes:
@@ -468,7 +479,13 @@ class StoredSamples(CheckedReader):
             reader = align_reader(reader, expected, TRAINING_DATA, BY_POSITION)
         self.grids = (reader.manifest.grids or NO_GRIDS).fields
         fields = reader.manifest.fields
-        super().__init__(reader, task.missing_in(fields))
+        missing = task.missing_in(fields)
+        if not any(field.name in names for field in task.spec.target.fields):
+            # Only a held-out set gets all means, as in the validation of its run.
+            missing |= {f.name: f.input_fill for f in task.spec.features if f.missing}
+        super().__init__(reader, missing)
+        self._used = [f for f in (*task.spec.features, *task.spec.target.fields) if f.name in names]
+        self._where = str(folder)
         self.units: Mapping[str, str] = {
             name: field.units for name, field in fields.items() if field.units
         }
@@ -482,6 +499,12 @@ class StoredSamples(CheckedReader):
         columns = (self._reader.manifest.plan or OPEN).columns.values()
         form = next((column.form for column in columns if column.kind == "id"), None) or ""
         self._digits = form.count("0") if self._key == "id" else 0
+
+    def _check(self, arrays: Arrays, low: int, high: int) -> Arrays:
+        arrays = super()._check(arrays, low, high)
+        for field in self._used:
+            check_sentinels(field, arrays[field.name], low, self._where)
+        return arrays
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
         count = len(next(iter(arrays.values())))
@@ -589,6 +612,9 @@ def open_as_trained(
     """
     where = ", ".join(map(str, paths))
     given = as_trained(spec, options)
+    if scored and (spec.plan or OPEN).label_columns:
+        given["unlabeled"] = True  # such rows are predicted, but not scored
+        given["missing"] |= spec.task == "multilabel"  # `RawSamples` still checks the inputs
     if (
         scored
         and not given.get("label")
@@ -610,8 +636,8 @@ def open_as_trained(
         if options.get("by_position"):
             return source
         check_projections(source.fields, _name_features(spec), where, TRAINING_DATA)
-        grids = spec.grids and _under_source_names(spec, spec.grids, source)
-        aligns = aligns and not _has_ambiguous_target(spec)
+        grids = spec.grids and under_source_names(spec, spec.grids, source)
+        aligns = aligns and not has_ambiguous_target(spec)
         classes = spec.target.classes if spec.task == "classification" else 0
         return align_with_model(
             source, grids or None, spec.plan, where, aligns=aligns, classes=classes
@@ -620,30 +646,6 @@ def open_as_trained(
 
 def _name_features(spec: InputSpec) -> dict[str, FieldSpec]:
     return {field.name: field for field in spec.features}
-
-
-def _has_ambiguous_target(spec: InputSpec) -> bool:
-    """Return whether only its length suggests that a target vector runs along an input's axis."""
-    stored = (spec.grids or NO_GRIDS).fields
-    grids = {name: grid for name, grid in stored.items() if not is_unnamed(grid)}
-    named = {tuple(axis.size for axis in grid.axes if axis.name) for grid in grids.values()}
-    return any(
-        len(label.shape) == 1 and label.shape in named and label.name not in grids
-        for label in spec.target.fields
-    )
-
-
-def _under_source_names(spec: InputSpec, grids: StoredGrids, source: Source) -> StoredGrids:
-    """Return the model's grids, also for the fields that may stand for one under another name."""
-    fields = dict(grids.fields)
-    for role, specs in (("feature", spec.features), ("label", spec.target.fields)):
-        offered = [name for name, field in source.fields.items() if field.role == role]
-        if all(field.name in offered for field in specs):
-            continue
-        for name, field in zip(offered, cycle(specs)):
-            if field.name in grids.fields:
-                fields.setdefault(name, grids.fields[field.name])
-    return grids.with_fields(fields)
 
 
 def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:

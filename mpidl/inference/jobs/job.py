@@ -34,6 +34,7 @@ from mpidl.importers.opener.calling import OpeningStoppedError
 from mpidl.inference.inputs.datasets import DataChoice
 from mpidl.inference.inputs.entrance import ModelOpener, watch_ranges
 from mpidl.inference.inputs.samples import as_trained, is_dataset
+from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.choice import PredictionSettings, WorkChooser
 from mpidl.inference.jobs.sharded import ChunkLoop, Progress, Store, check_inputs_unchanged
 from mpidl.inference.jobs.work import ChunkWork
@@ -343,6 +344,8 @@ class PredictionJob:
                 raise DataError(what, file=", ".join(map(str, paths)), remedy=remedy)
             if store.layout.about.get("metrics"):
                 evaluation = work.evaluation(sums, notes)
+                if isinstance(work, ArrayWork) and not work.predictor.spec.tiles:
+                    _report_unlabeled(result.samples - bad, evaluation.samples, paths, context)
         counts = sum((note.counts for note in notes), TokenCounts())
         result = replace(
             result, bad=bad, evaluation=evaluation, counts=counts if counts.tokens else None
@@ -466,3 +469,12 @@ class PredictionJob:
 def hdf5_beside(out: Path) -> Path:
     """Return the path of the HDF5 file that the ranks fill and that is converted to `out`."""
     return out if out.suffix in (HDF5, NETCDF) else out.with_name(out.name + HDF5)
+
+
+def _report_unlabeled(count: int, scored: int, paths: Sequence[Path], context: Context) -> None:
+    """Log how many of the predicted samples the metrics omit, and reject metrics of none."""
+    if not scored:
+        where = ", ".join(map(str, paths))
+        raise DataError("no sample has a label", file=where, remedy="predict without --metrics")
+    if scored < count and context.is_root:
+        logger.notice(f"{count - scored:,} of {count:,} samples have no label, and are not scored")

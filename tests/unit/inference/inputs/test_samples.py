@@ -148,7 +148,7 @@ def test_targets_that_are_none(fields: dict[str, Any], words: str) -> None:
 
 def test_real_targets_are_finite_and_labels_0_or_1() -> None:
     y = np.zeros((20, 2), np.float32)
-    y[7, 1] = np.nan
+    y[7, 1] = np.inf
     spec = InputSpec("regression", VALUES.features, TargetSpec((FieldSpec("y", (2,)),), shape=(2,)))
     several = InputSpec("multilabel", spec.features, spec.target)
     source = source_from_arrays({"x": X, "y": y}, "a.npz")
@@ -169,8 +169,8 @@ def test_fill_values_of_targets_are_no_values(tmp_path: Path, context: Context) 
         missing=True,
     )
     task = make_task(VALUES)
-    with raises(DataError, match="sample 3 .*nan", column="y"):
-        RawSamples(source, task, "a.h5", scored=True).read(0, 20)
+    arrays = RawSamples(source, task, "a.h5", scored=True).read(0, 20)
+    np.testing.assert_array_equal(np.flatnonzero(np.isnan(arrays["y"])), [3])
     write_dataset(source, tmp_path / "set", WriteOptions(1), context, lambda count: None)
     arrays = open_samples([tmp_path / "set"], task, context, scored=True).read(0, 20)
     np.testing.assert_array_equal(np.flatnonzero(np.isnan(arrays["y"])), [3])
