@@ -87,6 +87,8 @@ def _describe_field(field: FieldSpec, has_statistics: bool) -> Description:
         description["mean"] = field.mean[: len(field.std)]
         description["std"] = field.std
         description["missing"] = [value for value in field.missing if np.isfinite(value)]
+        if field.complete:
+            description["complete"] = field.complete
     if field.log:
         description["log"] = msgspec.to_builtins(field.log) | {"formula": FORMULA}
     return description

@@ -96,8 +96,10 @@ def _list_bends(task: Task, dtypes: Mapping[str, str], ids: int) -> Iterator[Pro
     if names := [f.name for f in spec.features if f.missing and "float" in dtypes[f.name]]:
         batch = _draw_samples(task, ids, generator, SAMPLES, 1.0)
         for name in names:
-            batch[name][generator.random(batch[name].shape) < MISSING_FRACTION] = np.nan
-            batch[name][0] = np.nan
+            is_gap = generator.random(batch[name].shape) < MISSING_FRACTION
+            is_gap[0] = True
+            (fill,) = (field.fill_array for field in spec.features if field.name == name)
+            batch[name][is_gap & ~np.isnan(fill)] = np.nan
         yield Probe("missing values", batch)
 
 
