@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.sentinels import NO_DATA, REPLACE, find_sentinels
 from mpidl.serving.models.repository import Version
 from mpidl.serving.models.table import Inputs
 from mpidl.serving.protocol.errors import InvalidRequest, invalid_input
@@ -155,6 +156,9 @@ def _check_input(spec: TensorSpec, array: NDArray[Any], version: Version) -> NDA
     if tokens and array.size and not (int(array.min()) >= 0 and int(array.max()) < tokens):
         raise invalid_input(spec.name, f"of model {model!r} takes tokens from 0 to {tokens - 1}")
     array = _convert(spec, array, version)
+    if (bad := find_sentinels(array, spec.sentinel_limits)) is not None:
+        what = f"of model {model!r} has {array[bad][0]:g}, which {NO_DATA}"
+        raise invalid_input(spec.name, what, REPLACE)
     if spec.missing and np.isnan(array).any():
         array = np.where(np.isnan(array), np.array(spec.missing, array.dtype), array)
     takes_any = tokens or about.is_module or version.settings.allow_nan

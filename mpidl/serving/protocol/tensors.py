@@ -53,12 +53,14 @@ class TensorSpec(msgspec.Struct, frozen=True):
         shape: Shape of one sample, or of the tensor if there is no batch axis; -1 is any size.
         missing: The values that replace NaN: they broadcast against a sample. If empty, NaN is
             rejected.
+        sentinel_limits: As in `mpidl.data.Field`.
     """
 
     name: str
     datatype: str
     shape: tuple[int, ...]
     missing: Sequence[Any] = ()
+    sentinel_limits: tuple[tuple[float, ...], tuple[float, ...]] | None = None
 
     @property
     def dtype(self) -> np.dtype[Any]:

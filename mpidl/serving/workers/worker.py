@@ -286,7 +286,11 @@ class ServedModel:
         datatypes = {"int64": "INT64", "bool": "BOOL"}
         inputs = tuple(
             TensorSpec(
-                f.name, "INT64" if ids else datatypes.get(f.dtype, real), f.shape, f.fill_values
+                f.name,
+                "INT64" if ids else datatypes.get(f.dtype, real),
+                f.shape,
+                f.input_fill,
+                f.sentinel_limits or None,
             )
             for f in features
         )
