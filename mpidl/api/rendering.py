@@ -33,6 +33,8 @@ PHRASES = {
     "shard_again": "give the data again",
     "header_row": 'reading={"header_row": N}',
     "same_unit": "give the data the expected spelling",
+    "as_nan": 'replace it with NaN, and allow that: missing="mean", or missing=True in a writer',
+    "move_axis": "move them: numpy.moveaxis(x, -3, -1), or name the axes with ShardWriter.describe",
     "regression_note": "",  # the caller has passed the float labels
 }
 

@@ -81,7 +81,7 @@ def _list_checks(spec: InputSpec, manifest: Manifest, has_held_out: bool) -> Ite
                 f"{field.name!r} has over {MAX_LEVELS} levels or columns, so the verdict pools "
                 "their errors, and those with the largest values decide it"
             )
-    if has_held_out and is_too_large_to_compare(manifest.fields):
+    if has_held_out and is_too_large_to_compare(manifest):
         yield "the samples are too large to search the held-out data for copies of training samples"
     for name, grid in (manifest.grids or NO_GRIDS).fields.items():
         for axis, coordinate in grid.coordinates.items():

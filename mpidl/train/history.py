@@ -7,8 +7,9 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
-from msgspec.structs import fields
+from msgspec.structs import fields, replace
 
+from mpidl.assembly.history.copies import HASHES, take_fingerprints
 from mpidl.assembly.history.ranges import (
     count_table_columns,
     list_table_fields,
@@ -25,7 +26,7 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.data.admission import readers_of
+from mpidl.data.admission import manifest_digest, readers_of
 from mpidl.errors import CollectiveError, ConfigError, DataError
 from mpidl.report.stored import RANGES
 from mpidl.storage import choose_protection
@@ -35,6 +36,7 @@ from mpidl.train.assemble import Parts
 # The options of built-in models that change what weights of the same shapes compute
 FUNCTION_OPTIONS = ("activation", "chosen", "groups", "heads", "pad_mode")
 
+MAX_DATASETS = 16  # whose hashes a run keeps
 SCANNED_SHARE = 0.1  # a run that has read less of a large dataset does not scan all of it
 
 
@@ -106,6 +108,32 @@ def store_opener(spec: InputSpec, run: Path, seal_for: tuple[str, ...], context:
     protection = choose_protection(seal_for, context, stored=True)
     copy = partial(write_opener_copy, opener, run, protection)
     context.on_root(retrying(copy), "copying the function of --open")
+
+
+def store_hashes(parts: Parts) -> None:
+    """Add the hashes of the training samples to those of the run. On one rank.
+
+    A later comparison without them reports that it could not run, so a failure only gets a warning.
+    """
+    config = parts.plan.config
+    run, weights = Path(config.train.output), Path(config.model.weights or "")
+    try:
+        if config.privacy.is_on:
+            HASHES.write(run, None)
+            return
+        stored = HASHES.read(run) or {}
+        hashes = dict(stored)
+        if not stored and weights.suffix == SUFFIX:
+            inherited = HASHES.read_beside(weights) or {}
+            hashes = {key: replace(each, is_inherited=True) for key, each in inherited.items()}
+        folders = () if "train" in config.data.custom_splits else config.data.folders
+        for folder in map(Path, folders):
+            digest = manifest_digest(folder)
+            hashes[digest] = hashes.pop(digest) if digest in hashes else take_fingerprints(folder)
+        if hashes.keys() != stored.keys():
+            HASHES.write(run, dict([*hashes.items()][-MAX_DATASETS:]))
+    except Exception as error:
+        logger.routed_warning(f"the run does not record its training samples: {error}")
 
 
 def store_ranges(parts: Parts, seen: int, should_stop: Callable[[], bool]) -> None:

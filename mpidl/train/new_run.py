@@ -7,14 +7,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from mpidl.assembly.inputs import read_learned_spec
 from mpidl.assembly.matching import check_volume
 from mpidl.assembly.prediction import check_pairing
+from mpidl.assembly.suspicions import (
+    find_added_sentinels,
+    find_axis_errors,
+    find_sentinel_errors,
+    reject_suspicions,
+)
 from mpidl.assembly.units import find_unresolved_labels
 from mpidl.base.messages import list_names
+from mpidl.base.usercode.code import is_code
+from mpidl.data.admission import readers_of
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.errors import ConfigError, DataError
 from mpidl.nn.frozen import TORCH
-from mpidl.task import AUTO
+from mpidl.task import AUTO, FieldSpec
 from mpidl.task.metrics import has_known_direction
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
@@ -29,6 +38,7 @@ def check_new_run(parts: Parts) -> None:
     """Reject the settings that leave the result open. Collective."""
     config = parts.plan.config
     with parts.data.context.fail_together("checking the settings"):
+        _check_fields(parts)
         _check_probabilities(parts)
         _check_norm_calls(parts)
         _check_module(parts)
@@ -59,6 +69,31 @@ def check_directions(parts: Parts) -> None:
                 "task.maximize = []",
                 agreed=True,
             )
+
+
+def _check_fields(parts: Parts) -> None:
+    """Reject the sentinels and the leading channels that `mpidl shard` would have rejected."""
+    config, spec = parts.plan.config, parts.task.spec
+    trusted = config.data.trust_fields or ()
+    first = readers_of(parts.data.train)[0].manifest.fields
+    known = [FieldSpec.of(name, field) for name, field in first.items()]
+    if learned := read_learned_spec(config):
+        known = [*learned.features, *learned.target.fields]
+    for data in (parts.data.train, *parts.data.held_out.values()):
+        for reader in readers_of(data):
+            manifest = reader.manifest
+            used = spec.field_names or [n for n, f in manifest.fields.items() if f.role != "other"]
+            names = set(used) - set(trusted)
+            errors = list(find_sentinel_errors(manifest, names))
+            if not config.data.custom_splits:
+                checked = [field for field in known if field.name in names]
+                errors += find_added_sentinels(reader, checked, parts.data.context)
+            # A module's own shapes decide about the axes, and a rollout begins with the time.
+            is_open = not is_code(config.model.name) and spec.task != "rollout"
+            if is_open and data is parts.data.train and not config.data.custom_splits:
+                arranged = {f.name for f in (*spec.features, *spec.target.fields) if f.axes}
+                errors += find_axis_errors(manifest, names - arranged)
+            reject_suspicions(errors, str(reader.place), trusted)
 
 
 def _check_probabilities(parts: Parts) -> None:

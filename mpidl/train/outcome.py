@@ -364,7 +364,7 @@ class OutcomeObserver(Observer):
             return []
         held_out = {str(split): place for split, place in data.held_out.items()}
         used = self._task.spec.field_names
-        return list_leaks(Path(data.folders[0]), held_out, used)
+        return list_leaks(Path(data.folders[0]), held_out, used, Path(self._config.train.output))
 
     def _store_pictures(self, comparison: BaselineComparison) -> None:
         """Write the pictures of this job's best evaluation. Collective."""

@@ -277,7 +277,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         arrays = dict(features.arrays)
         if labels is not None:
             arrays[LABEL] = _encode_labels(labels, features, coding)
-        source = _source(arrays, features, coding, wish)
+        source = _with_units(_source(arrays, features, coding, wish), pair)
         names = list_label_names(pair.y) if wish.label_names is None else wish.label_names
         are_columns = LABEL in arrays and (arrays[LABEL].shape[1:] or (1,)) == (len(names),)
         if are_columns and (coding.real or len(names) > 1):
@@ -288,6 +288,15 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
         if tokens:
             source = source.with_metadata({name: {"classes": tokens} for name in features.arrays})
         return source, coding
+
+
+def _with_units(source: Source, pair: Pair) -> Source:
+    """Return the source with the units of the arguments that are DataArrays."""
+    given = {**(pair.x if isinstance(pair.x, Mapping) else {FEATURES: pair.x}), LABEL: pair.y}
+    units = {name: getattr(x, "attrs", {}).get("units") for name, x in given.items()}
+    return source.with_metadata(
+        {name: {"units": str(units[name])} for name in source.metadata if units.get(name)}
+    )
 
 
 def _with_common_precision(features: Features, context: Context) -> Features:

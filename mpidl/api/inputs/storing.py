@@ -23,7 +23,7 @@ from mpidl.api.inputs.samples import Known, Pair, SampleOptions, read_samples
 from mpidl.assembly.datasets import DatasetObject
 from mpidl.comm.context import Context
 from mpidl.data.prepare.writer import WriteOptions, write_parts
-from mpidl.data.schema.field import Arrays, FieldMetadata, to_storable
+from mpidl.data.schema.field import Arrays, FieldMetadata, check_field_units, to_storable
 from mpidl.data.schema.manifest import NAME, Manifest
 from mpidl.data.schema.plan import PRECISION
 from mpidl.data.schema.ranges import Indices
@@ -182,6 +182,7 @@ class SampleStorage:
         purpose: Extra text in the folder's hash, to distinguish variants of the same samples.
         weights: The checkpoint from which the run starts, whose training samples are not scored.
         resumed: The section [data] of the run to resume, which has made that choice already.
+        is_trusted: The value of `data.trust_held_out`.
     """
 
     folder: Path
@@ -189,6 +190,7 @@ class SampleStorage:
     purpose: str = ""
     weights: Path | None = None
     resumed: Mapping[str, Any] | None = None
+    is_trusted: bool = False
 
 
 @dataclass(frozen=True)
@@ -268,6 +270,7 @@ def store_samples(
             other, _ = read(samples, like_training, context)
             with context.fail_together(f"checking the {split} samples"):
                 _check_width(source, other, split)
+                check_field_units(other.fields, source.fields, split, "x")
             digest += _compare(other, given.partitioned, context)[0]
             parts[split] = join_parts(other, context) if apart else other
     test, validation = ("" if isinstance(s, Pair) else s for s in (given.test, given.validation))
@@ -302,7 +305,9 @@ def _drop_seen(
             return kept
     from mpidl.assembly.history.splits import find_seen
 
-    compare = partial(find_seen, storage.weights, stored)
+    compare = partial(
+        find_seen, storage.weights, stored, is_trusted=storage.is_trusted or bool(chosen)
+    )
     seen = context.on_root(compare, "comparing the splits", np.ndarray)
     if not seen.any():
         return stored

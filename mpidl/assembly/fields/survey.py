@@ -32,7 +32,7 @@ def read_survey(
     readers = [reader.reopen(names) for reader in readers_of(training)]
     with closing(readers[0] if len(readers) == 1 else Mixture(readers)) as reader:
         size = sum(math.prod(field.shape) for field in reader.fields.values())
-        files = sum(_count_files(part.manifest) for part in readers)
+        files = sum(count_files(part.manifest) for part in readers)
         count = min(MAX_SAMPLES, max_values // size, MAX_FILES * len(reader) // files)
         ranges = spread_ranges(len(reader), max(count, min_samples), PIECES)
         pieces = list(split_ranges(ranges, max(1, max_values // size)))
@@ -78,7 +78,8 @@ def cut_pieces(arrays: Arrays, pieces: Ranges) -> Iterator[tuple[tuple[int, int]
         first = rows.stop
 
 
-def _count_files(manifest: Manifest) -> int:
+def count_files(manifest: Manifest) -> int:
+    """Return how many files or HDF5 groups hold the samples."""
     if manifest.table:
         return max(blocks.files.length for blocks in manifest.table.blocks)
     return sum(len(shard.groups or [""]) for shard in manifest.shards)

@@ -13,6 +13,7 @@ from mpidl.assembly.by_name import read_arrays
 from mpidl.assembly.fields.levels import read_manifest_levels
 from mpidl.assembly.handbuilt import fields
 from mpidl.assembly.handbuilt.fields import FieldScales
+from mpidl.assembly.suspicions import find_sentinel_errors
 from mpidl.assembly.transforms.log import NOTHING_WIDE, fit_logs
 from mpidl.assembly.units import (
     RawBatch,
@@ -24,6 +25,7 @@ from mpidl.base.accelerator.process import this_process
 from mpidl.base.log import logger
 from mpidl.data.prepare.outliers import warn_of_overflows
 from mpidl.data.schema.manifest import Manifest, load_manifest, require_dense
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, nearest
 from mpidl.nn import Loss, Model
@@ -123,6 +125,10 @@ class Normalization:
         else:
             labels = [_read_field(manifest, name, shape) for name in names]
             spec = fields.join_fields(model, features, labels)
+        for error in find_sentinel_errors(manifest, spec.field_names):
+            option = write_option("--read", error.column, "number")
+            confirm = f"if it is data, confirm it: mpidl index DATASET {option} --out NEW"
+            raise error.replace(remedy=f"{error.remedy}; {confirm}")
         spec = replace(spec, plan=manifest.plan).with_grids(manifest.grids)
         if log:
             spec = _with_logs(spec, dataset, log)

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.assembly.history.copies import LEAST, estimate_copies
+from mpidl.assembly.history.copies import HASHES, LEAST, take_fingerprints
+from mpidl.data.admission import manifest_digest
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan
@@ -39,18 +40,23 @@ def list_leaks(
     training: Path,
     held_out: Mapping[str, str],
     used: Sequence[str] = (),
+    run: Path | None = None,
 ) -> list[Leak]:
     """Return the findings in bounded samples of the datasets. Unreadable ones have none.
 
     Args:
         held_out: The folder of each split.
         used: The fields that the model gets, if not all.
+        run: A run directory, which may have the hashes of `training`.
     """
     leaks = []
     for split, folder in held_out.items():
-        if not Path(folder).is_dir():
-            continue
-        if share := estimate_copies(training, Path(folder)):
+        share = 0.0
+        with suppress(MpidlError, OSError):
+            stored = (run and HASHES.read(run)) or {}
+            trained = stored.get(manifest_digest(training)) or take_fingerprints(training)
+            share = trained.estimate_copies(take_fingerprints(Path(folder)))
+        if share:
             what = (
                 f"about {100 * share:.0f} % of the {split} data are also in the training data: the "
                 f"{split} results are too optimistic"

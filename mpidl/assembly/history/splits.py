@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.assembly.history.copies import estimate_copies, find_copies
+from mpidl.assembly.history.copies import HASHES, Fingerprints, take_fingerprints
 from mpidl.base.log import logger
 from mpidl.checkpoint import SUFFIX, Meta, read_input_spec
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
@@ -57,16 +57,19 @@ class _Leak(NamedTuple):
 
     Attributes:
         is_sure: False if the same training samples may only have been indexed again, or moved.
+        was_compared: False if the evidence is only that nothing could be compared.
     """
 
     evidence: str
     is_sure: bool = True
+    was_compared: bool = True
 
     def describe(self) -> str:
         return f"{self.evidence}, so its scores may be too good"
 
     def warn(self) -> None:
-        logger.warning(f"{self.describe()}\n  what to do: {LIKE}")
+        remedy = LIKE if self.was_compared else "make sure that they are new to the model"
+        logger.warning(f"{self.describe()}\n  what to do: {remedy}")
 
 
 def check_scored_data(meta: Meta, checkpoint: Path, name: str, *, is_trusted: bool) -> None:
@@ -82,7 +85,8 @@ def check_scored_data(meta: Meta, checkpoint: Path, name: str, *, is_trusted: bo
     if leak.is_sure and is_held_out and not is_trusted:
         remedy = f"{LIKE}; or add --trust-held-out to score it anyway"
         raise ConfigError(leak.describe(), option="--trust-held-out", remedy=remedy)
-    leak.warn()
+    if leak.was_compared or (is_held_out and not is_trusted):
+        leak.warn()
 
 
 def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
@@ -92,29 +96,83 @@ def reject_new_split(meta: Meta, checkpoint: Path, data: DataConfig) -> None:
     if leak.is_sure and not data.trust_held_out:
         remedy = f"{LIKE}; or set data.trust_held_out = true to use it anyway"
         raise ConfigError(leak.describe(), setting="data.trust_held_out", remedy=remedy)
-    leak.warn()
+    if leak.was_compared or not data.trust_held_out:
+        leak.warn()
 
 
-def find_seen(checkpoint: Path, folder: Path) -> NDArray[np.bool_]:
-    """Return for each sample of a dataset whether a checkpoint was trained on it."""
-    seen = np.zeros(load_manifest(folder).samples, bool)
+def find_seen(checkpoint: Path, folder: Path, *, is_trusted: bool) -> NDArray[np.bool_]:
+    """Return for each sample of a dataset whether a checkpoint was trained on it.
+
+    Raises:
+        ConfigError: That is unknown for some samples, and they are not trusted.
+    """
+    held_out = take_fingerprints(folder, is_whole=True)
+    seen = np.zeros(held_out.samples, bool)
     if not checkpoint.is_file():  # a resumed run does not need its initial weights
         return seen
     with open_checkpoint(checkpoint) as file:
         meta = read_meta(file, checkpoint)
     for run in _list_ancestry(meta, checkpoint):
-        for training in map(Path, _list_training(run.data)):
-            if not _adds_encryption(training, folder) and estimate_copies(training, folder):
-                seen |= find_copies(training, folder)
+        known, is_all = _recall_samples(run, folder, is_whole=True)
+        for trained in known:
+            is_copy = trained.find(held_out)
+            seen |= is_copy
+            is_all &= trained.is_complete or not is_copy.any()
+        if not (is_all or is_trusted):
+            raise ConfigError(
+                _describe_unknown(run, "the held-out samples"),
+                setting="data.trust_held_out",
+                remedy="if the model has seen none of them, set data.trust_held_out = true; "
+                "otherwise pass new samples as validation=(x, y), or hold out none",
+            )
     return seen
 
 
+def _describe_unknown(run: _Run, samples: str) -> str:
+    return (
+        f"{samples} cannot be compared with those that {run.checkpoint} was trained on, because "
+        f"these are not available, and {HASHES.name} of its run does not list them all"
+    )
+
+
+def _recall_samples(run: _Run, folder: Path, *, is_whole: bool) -> tuple[list[Fingerprints], bool]:
+    """Return the hashes of a checkpoint's training sets, and whether none of these is lacking.
+
+    Args:
+        folder: The dataset to compare them with.
+        is_whole: Read all of a remaining training set, if the run has hashed only a part.
+    """
+    stored = HASHES.read_beside(run.checkpoint) or {}
+    known = {digest: stored[digest] for digest in run.digests & stored.keys()}
+    places = _list_training(run.data) if run.meta.origins else []
+    for training in map(Path, places):
+        digest = _find_digest(training, folder)
+        is_enough = digest in known and (known[digest].is_complete or not is_whole)
+        if digest in run.digests and not is_enough:
+            with suppress(MpidlError, OSError):
+                known[digest] = take_fingerprints(training, is_whole=is_whole)
+    inherited = [each for each in stored.values() if each.is_inherited and run.is_oldest]
+    return [*known.values(), *inherited], len(known) >= len(set(places))
+
+
+def _find_digest(training: Path, folder: Path) -> str:
+    """Return the digest of a training set, or "" if it cannot be compared with `folder`."""
+    with suppress(MpidlError, OSError):
+        return "" if _adds_encryption(training, folder) else manifest_digest(training)
+    return ""
+
+
 class _Run(NamedTuple):
-    """A checkpoint, with the section [data] of its settings."""
+    """A checkpoint, with the section [data] of its settings.
+
+    Attributes:
+        is_oldest: Whether it descends from no other checkpoint that remains.
+    """
 
     meta: Meta
     checkpoint: Path
     data: Mapping[str, Any]
+    is_oldest: bool = False
 
     @property
     def digests(self) -> set[str]:
@@ -133,7 +191,7 @@ def _list_ancestry(meta: Meta, checkpoint: Path) -> list[_Run]:
                 break
             with open_checkpoint(parent) as file:
                 meta, checkpoint = read_meta(file, parent), parent
-    return runs
+    return runs[:-1] + [run._replace(is_oldest=True) for run in runs[-1:]]
 
 
 def _find_leak(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> _Leak | None:
@@ -148,7 +206,7 @@ def _find_leak(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> _Leak |
                 if not run.digests or digest in run.digests:
                     break
                 leaks += _compare_with_training(run, folder)
-    return max(leaks, key=lambda leak: leak.is_sure, default=None)
+    return max(leaks, key=lambda leak: (leak.is_sure, leak.was_compared), default=None)
 
 
 def _compare_with_training(run: _Run, folder: Path) -> Iterator[_Leak]:
@@ -158,20 +216,34 @@ def _compare_with_training(run: _Run, folder: Path) -> Iterator[_Leak]:
         f"{folder} was split anew after {checkpoint} was written, and may hold samples that the "
         "model was trained on"
     )
+    suspicions = []
     for training in map(Path, _list_training(data)):
-        if _adds_encryption(training, folder):
+        if not (digest := _find_digest(training, folder)):
             continue
-        if manifest_digest(training) not in run.digests:  # the samples of then are gone
-            if folder.resolve() in _list_held_out(data) or _is_split_of(folder, training):
-                spec = read_input_spec(run.meta, str(checkpoint)) if run.meta.inputs else None
-                if not _has_same_statistics(spec, training):
-                    yield _Leak(split_anew, _has_changed_samples(run, spec))
-        elif share := estimate_copies(training, folder):
-            yield _Leak(
-                f"{checkpoint} was trained on about {100 * share:.0f} % of the samples of {folder}"
-            )
-        elif _is_split_of(folder, training) and _has_other_training_part(folder, training):
-            yield _Leak(split_anew)
+        if digest in run.digests:
+            if _is_split_of(folder, training) and _has_other_training_part(folder, training):
+                suspicions.append(_Leak(split_anew))
+        elif folder.resolve() in _list_held_out(data) or _is_split_of(folder, training):
+            spec = read_input_spec(run.meta, str(checkpoint)) if run.meta.inputs else None
+            if _has_same_statistics(spec, training) or _has_same_samples(run, training):
+                return  # the split is that of the run
+            suspicions.append(_Leak(split_anew, _has_changed_samples(run, spec)))
+    known, is_all = _recall_samples(run, folder, is_whole=False)
+    held_out = take_fingerprints(folder)
+    if share := max((trained.estimate_copies(held_out) for trained in known), default=0):
+        yield _Leak(
+            f"{checkpoint} was trained on about {100 * share:.0f} % of the samples of {folder}"
+        )
+    yield from suspicions
+    if not is_all:
+        yield _Leak(_describe_unknown(run, f"the samples of {folder}"), False, False)
+
+
+def _has_same_samples(run: _Run, training: Path) -> bool:
+    """Return whether a dataset has exactly the samples that a run has recorded."""
+    stored = HASHES.read_beside(run.checkpoint) or {}
+    hashes = np.sort(take_fingerprints(training).features) if stored else ()
+    return any(np.array_equal(hashes, np.sort(each.features)) for each in stored.values())
 
 
 def _has_changed_samples(run: _Run, spec: InputSpec | None) -> bool:

@@ -71,7 +71,7 @@ def test_a_deterministic_dataset_trains_as_its_arrays_do(kind, rng):
 @pytest.mark.slow
 @pytest.mark.parametrize("store", [True, False])
 def test_random_transforms_are_fresh_and_resume_exactly(store):
-    options = FAST | {"model": "mlp", "store": store}
+    options = FAST | {"model": "mlp", "store": store, "data": {"trust_fields": ["features"]}}
     straight = mpidl.fit(Images(), epochs=3, **options)
     mpidl.fit(Images(), epochs=1, output="run", **options)
     run = mpidl.fit(Images(), epochs=2, output="run", resume=True, **options)

@@ -181,6 +181,7 @@ def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
 
     monkeypatch.setattr(Reader, "read", counted)
     monkeypatch.setattr("mpidl.train.outcome.list_leaks", lambda *args, **options: [])
+    monkeypatch.setattr("mpidl.train.trainer.store_hashes", lambda parts: None)
     found = scores(train(train={"global_batch": 1024})[0])
     assert sum(counts) == 2 * 256 + 3990  # the ranges read the sample again, and all rows once
     assert found["mean"]["rmse"] == pytest.approx(rmse(y[:3990].mean(), y[3990:]), rel=1e-3)

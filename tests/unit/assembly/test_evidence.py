@@ -216,7 +216,7 @@ def test_runs_are_ranked_by_the_metric_and_not_by_a_rescaled_loss():
 
 @pytest.mark.parametrize(
     "target",
-    ["report.stored.write_output", "data.storage.described.origins_file.read_limited"],
+    ["assembly.run_file.write_output", "data.storage.described.origins_file.read_limited"],
 )
 def test_an_outage_does_not_change_the_verdict(target, monkeypatch):
     hours = np.arange(300)
@@ -243,7 +243,7 @@ def test_an_outage_does_not_change_the_verdict(target, monkeypatch):
 def test_one_huge_error_is_a_loss_and_a_run_can_be_sent(context):
     x = np.random.default_rng(0).normal(size=(300, 3)).astype("f4")
     y = np.tanh(x[:, 0])
-    x[-1, 1] = -9999
+    x[-1, 1] = -9876
     held = {"validation": (x[100:], y[100:]), "test": None, "comm": context.comm}
     run = mpidl.fit(x[:100], y[:100], model="mlp", epochs=1, verbose=False, **held)
     assert pickle.loads(pickle.dumps(run)).baselines["result"]["verdict"] == "loses"

@@ -62,14 +62,14 @@ def test_many_levels_and_copies_with_large_labels(excess):
     arrays = {"x": np.tile(draw(3), (2, 1)), "y": np.tile(draw(256 + excess), (2, 1))}
     shard_arrays(arrays, 24, "--axes y=sample,channel")
     lines = train()[1]
-    assert lines.count("pools their errors") == lines.count("ignores the large label") == excess
+    assert lines.count("pools their errors") == excess and "also in the training data" in lines
 
 
 @pytest.mark.parametrize(
     ("module", "name", "needed", "message"),
     [
         (size_notes, "MAX_STORED_COORDINATE", 12, "coordinate 'lon'"),
-        (copies, "MAX_BYTES", 5 * 4 * 360, "too large to search"),
+        (copies, "MAX_BYTES", 16 * 2 * 4 * 360, "too large to search"),
         (timeline, "MAX_SAMPLES", 23, "are not read"),
         (fitting, "MAX_VALUES", 16 * 360, "seasonal mean requires"),
         (levels, "MAX_VALUES", 23 * 720, "is estimated from"),

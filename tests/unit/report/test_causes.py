@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.assembly.baselines.scoring import LINEAR, Baseline
-from mpidl.assembly.history.copies import estimate_copies
+from mpidl.assembly.history.copies import take_fingerprints
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError
 from tests.support.training.outcome import (
@@ -54,7 +54,8 @@ def test_copies_have_equal_numeric_labels(noise, tmp_path):
     rng = np.random.default_rng(0)
     x = np.tile(rng.normal(size=(100, 3)), (2, 1))
     shard_arrays({"x": x, "y": x[:, 0] + noise * rng.normal(size=200)}, 100)
-    assert estimate_copies(tmp_path / "data/train", tmp_path / "data/validation") == 1 - noise
+    trained, held_out = (take_fingerprints(tmp_path / "data" / n) for n in ("train", "validation"))
+    assert trained.estimate_copies(held_out) == 1 - noise
 
 
 def test_errors_within_the_rounding_tie():

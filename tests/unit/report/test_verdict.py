@@ -138,7 +138,8 @@ def test_the_best_checkpoint_is_judged_and_the_weights_stay():
 @pytest.mark.usefixtures("table")
 def test_a_run_computes_its_baselines_once_and_not_after_a_stop(monkeypatch):
     result, _ = train(Recorder(stop_after=2))
-    assert result.stopped and not any(Path("run", name).exists() for name in RESULT_FILES)
+    assert result.stopped
+    assert [name for name in RESULT_FILES if Path("run", name).exists()] == ["samples.bin"]
     first = scores(train(resume=True)[0])
     monkeypatch.setattr("mpidl.train.outcome.fit_baselines", None)
     result, _ = train(resume=True, train={"epochs": 2})
@@ -164,7 +165,7 @@ def test_a_stop_request_after_the_last_step_skips_them():
         "train.outcome.compose_pictures",
         "assembly.baselines.scoring._pair",
         "report.pictures.keeper.SampleKeeper._cut",
-        "report.stored.write_output",
+        "assembly.run_file.write_output",
     ],
 )
 def test_a_failure_gives_one_note(broken, monkeypatch, capsys):
@@ -174,6 +175,7 @@ def test_a_failure_gives_one_note(broken, monkeypatch, capsys):
     monkeypatch.setattr(f"mpidl.{broken}", fail)
     result, lines = train()
     lines = lines.replace("range of their inputs: planted", "", 1)  # another file, if writes fail
+    lines = lines.replace("its training samples: planted", "", 1)
     assert lines.count("planted") == 1 and "Traceback" not in capsys.readouterr().err
     assert not result.stopped and "validation data" in page()
 

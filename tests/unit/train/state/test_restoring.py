@@ -244,7 +244,8 @@ def test_a_new_run_deletes_an_earlier_one_only_on_request():
         pass
     with prepared(overwrite=True):
         pass
-    assert {p.name for p in Path("run").rglob("*") if p.is_file()} == {"config.json", "notes.txt"}
+    files = {path.name for path in Path("run").rglob("*") if path.is_file()}
+    assert files == {"config.json", "notes.txt", "samples.bin"}
     for number in "12":
         Path("run/metrics.jsonl").write_text(number)
         with prepared():
