@@ -103,7 +103,7 @@ contains
     real(8) :: x(NET_INPUTS), y(NET_OUTPUTS), jacobian(NET_OUTPUTS, NET_INPUTS)
     x(NET_IN_TEMPERATURE) = t
     x(NET_IN_SOOT) = depth
-    if (any(x < net_training_min .or. x > net_training_max)) is_exact = .true.
+    if (.not. all(x >= net_training_min .and. x <= net_training_max)) is_exact = .true.
     if (.not. is_exact) then
       call net_jacobian(1, x, y, jacobian)
       q = y(NET_OUT_EMISSION)
