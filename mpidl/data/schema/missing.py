@@ -228,6 +228,9 @@ def find_missing(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
     return is_missing
 
 
+UNLABELED = "/unlabeled"  # the key under which a batch marks the samples that have no target
+
+
 def mask_name(field: str) -> str:
     """Return the key under which a batch has the mask of a field's imputed values."""
     return f"{field}/missing"  # no field has a slash in its name
@@ -244,8 +247,10 @@ def replace_missing(array: NDArray[Any], numbers: Sequence[Any], fill: Fill | No
     bad = find_missing(array, fill)
     if bad.any():
         exact = np.array(numbers)
-        whole = exact if array.dtype.kind == "f" else np.rint(exact)
-        np.copyto(array, whole.astype(array.dtype), where=bad)
+        if array.dtype.kind != "f":  # it keeps its fill value instead of NaN
+            bad &= ~np.isnan(exact)
+            exact = np.rint(np.nan_to_num(exact))
+        np.copyto(array, exact.astype(array.dtype), where=bad)
 
 
 def stand_ins(field: Field, statistics: Statistics) -> tuple[float, ...]:
