@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint, fit, load
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError
 from tests.support.commands import mpidl
 from tests.support.inference.table_run import (
     ROWS,
@@ -41,14 +41,8 @@ def test_reading_options_of_fit_apply_to_predictions(run):
         fit(np.eye(4), [0, 1, 0, 1], reading=reading)
 
 
-def test_remedy_for_an_ambiguous_frame_works(run):
+def test_the_string_none_is_a_category_of_a_frame(run):
     frame = pytest.importorskip("pandas").DataFrame({"pain": ["None", "Mild", "Severe"] * 10})
     frame["y"], settings = np.arange(30) % 2, {"epochs": 1, "output": "run", "verbose": False}
-    with pytest.raises(DataError) as caught:
-        fit(frame, "y", **settings)
-    assert "Parquet" in caught.value.remedy
-    imputed = fit(frame, "y", missing="mean", **settings | {"output": "imputed"})
-    assert imputed.predict(frame[["pain"]]).shape == (30,)
-    frame.to_parquet("a.parquet")
-    trained = fit("a.parquet", "y", reading={"read": "pain=class"}, **settings)
+    trained = fit(frame, "y", **settings)
     assert len(np.unique(trained.predict_proba(frame[["pain"]]), axis=0)) == 3
