@@ -106,7 +106,7 @@ def _require_suited_data(parts: Parts) -> None:
     from mpidl.assembly.transforms import inherited
 
     misfits = [
-        *inherited.compare_logs(task, training),
+        *inherited.compare_scales(task, training, config.data),
         *inherited.compare_table(task, training, config.data),
     ]
     if misfits:

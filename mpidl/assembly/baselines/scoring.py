@@ -220,7 +220,7 @@ class BaselineScorer:
         with failing_together(context, "scoring the baselines"):
             for name, sums in zip(terms, totals, strict=True):
                 if sums[1] != samples:
-                    raise DataError("this job has resumed or repeated a part of the samples")
+                    raise DataError("this job has resumed, or has skipped or repeated some samples")
                 result = self._task.evaluation(sums)
                 baselines.append(Baseline.of(name, result.metrics, result.details))
                 if name == "majority" and (expected := _guess(self._task, sums)):

@@ -7,13 +7,12 @@ run. Each function yields a description of each misfit.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.assembly.baselines.fitting import read_training_sample
-from mpidl.assembly.fields.channels import Channels
 from mpidl.assembly.history.ranges import ColumnRanges, count_table_columns, list_table_fields
 from mpidl.assembly.transforms.log import (
     choose_threshold,
@@ -28,11 +27,15 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.task import Task
 from mpidl.task.columns import name_elements
+from mpidl.task.log_scale import LINEAR_SCALE
+from mpidl.task.rounding import MEAN_TOLERANCE
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, TableEncoding
 
 MAX_FRACTION = 0.02  # of the rows, which new samples of the old kind may have beyond a range
 MIN_ROWS = 5
 MARGIN = 0.1  # of a range, by which it counts as wider at each end
+MAX_DEVIATIONS = 10  # for a quarter of the values; a new run is then clearly better
+MIN_DEVIATION = 0.01  # of an input or target that is not scaled
 MIN_HELD_OUT = 0.25  # of the training data's fraction of new rows, in the validation set
 
 
@@ -51,31 +54,50 @@ def _is_outside(values: NDArray[np.floating], low: np.ndarray, high: np.ndarray)
     return np.asarray((values < low - margin) | (values > high + margin))
 
 
-def compare_logs(task: Task, training: Reader | Mixture) -> Iterator[str]:
-    """Find targets of a sign that predictions cannot have, and values below a threshold."""
-    listed = [each for each in list_channels(task, training.manifest) if each.field.log]
+def compare_scales(task: Task, training: Reader | Mixture, data: DataConfig) -> Iterator[str]:
+    """Find the inputs and targets that their normalization or their logarithm does not suit."""
+    listed = list_channels(task, training.manifest)
     values = read_channel_values(listed, training)
+    is_inherited = data.mean is None and data.std is None
+    has_thresholds = any((task.spec.fitted.log_request or {}).values())
     for channels in listed:
-        yield from _compare_log(task, channels, values)
+        log, is_target = (
+            channels.field.log or LINEAR_SCALE,
+            channels.field in task.spec.target.fields,
+        )
+        numbers = (*channels.scales, log.thresholds, log.signs)
+        rows = zip(*(np.resize(each, len(channels.names)) for each in numbers), strict=True)
+        for name, (mean, std, threshold, sign) in dict(
+            zip(channels.names, rows, strict=True)
+        ).items():
+            known = values[name].astype(np.float64)
+            if not known.any():
+                continue
+            if is_target and sign and find_sign(known) != sign:
+                other = "negative" if sign > 0 else "positive"
+                yield f"{name!r} now has {other} values, which data.log would predict as 0"
+            elif threshold and not has_thresholds and _is_below(known, threshold):
+                yield f"{name!r} now has values far below {threshold:g}, the threshold of data.log"
+            elif is_inherited and not threshold and (change := _describe_change(known, mean, std)):
+                yield f"{name!r} {change}"
 
 
-def _compare_log(task: Task, channels: Channels, values: Mapping[str, np.ndarray]) -> Iterator[str]:
-    log, count = channels.field.log, len(channels.names)
-    assert log
-    is_target = channels.field in task.spec.target.fields
-    is_given = any((task.spec.fitted.log_request or {}).values())
-    scales = zip(np.resize(log.thresholds, count), np.resize(log.signs, count), strict=True)
-    for name, (threshold, sign) in dict(zip(channels.names, scales, strict=True)).items():
-        known = values[name].astype(np.float64)
-        if not (threshold and known.any()):
-            continue
-        if is_target and sign and find_sign(known) != sign:
-            other = "negative" if sign > 0 else "positive"
-            yield f"{name!r} now has {other} values, which data.log would predict as 0"
-        # A threshold is a power of ten, so other samples of the same kind may move it by one.
-        is_lost = (abs(known) < threshold / 10) & (abs(known) >= choose_threshold(known))
-        if not is_given and _are_many(is_lost.sum(), len(known)):
-            yield f"{name!r} now has values far below {threshold:g}, the threshold of data.log"
+def _is_below(values: NDArray[np.float64], threshold: float) -> bool:
+    # A threshold is a power of ten, so other samples of the same kind may move it by one.
+    is_lost = (abs(values) < threshold / 10) & (abs(values) >= choose_threshold(values))
+    return _are_many(is_lost.sum(), len(values))
+
+
+def _describe_change(values: NDArray[np.float64], mean: float, std: float) -> str:
+    """Return how the values are beyond what a normalization can present to a network, or ""."""
+    if (mean, std) == (0, 1):  # they are not normalized
+        return ""
+    if np.quantile(abs(values - mean), 0.75) > MAX_DEVIATIONS * std:
+        return f"is now over {MAX_DEVIATIONS} standard deviations from its old mean, {mean:.4g}"
+    was_constant = std == 1
+    if was_constant and MEAN_TOLERANCE * abs(mean) < values.std() < MIN_DEVIATION:
+        return "was constant, and now varies too little for a network that does not scale it"
+    return ""
 
 
 def _find_flattened(table: TableEncoding, rows: NDArray[np.float64]) -> np.ndarray:

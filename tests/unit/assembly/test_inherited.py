@@ -48,6 +48,7 @@ def train_both(data, validation="data/validation", accepts=False, **new_rows):
         ({"robust": True}, {"speeds": (-12, 1)}, "'speed' is beyond the range"),
         ({"log": ["rate"]}, {"factor": -1}, "'rate' now has negative values"),
         ({"log": ["rate"]}, {"factor": 1e-9}, "'rate' now has values far below"),
+        ({}, {"speeds": (3, 60)}, "'speed' is now over 10 standard deviations"),
         ({"flag_missing": True}, {"gaps": 0.3}, "'size' now has gaps"),
     ],
 )
@@ -55,6 +56,14 @@ def test_rows_that_a_transform_hides_stop_the_run(data, new_rows, text):
     with pytest.raises(ConfigError, match=text) as stop:
         train_both(data, "both", **new_rows)
     assert stop.value.setting == "model.weights" and not list(Path("next").glob("*/*.h5"))
+
+
+def test_a_constant_that_begins_to_vary_stops_the_run():
+    write_table("data", 0, (1e-5, 1e-5), options="--label rate")
+    train()
+    write_table("more", 1, (1e-5, 3e-5))
+    with pytest.raises(ConfigError, match="'speed' was constant"):
+        train(data={"train": ["data/train", "more/train"]}, model=WEIGHTS, train={"output": "next"})
 
 
 def test_the_stop_can_be_overridden():
