@@ -1,5 +1,5 @@
 #!/bin/bash
-# From fine runs of a Fortran solver to a closure in its coarse runs. Run it in a copy of this folder.
+# From a Fortran solver's fine runs to a closure for coarse runs. Run it in a copy of this folder.
 set -euo pipefail
 # The solver needs the launcher of its own MPI, which may not be the MPI of mpidl's environment.
 compiler=$(command -v mpif90) || { echo "mpif90 is missing: load an MPI with Fortran" >&2; exit 1; }

@@ -1,9 +1,9 @@
 ! A random flow steepens into fronts by Burgers' equations, u_t + (u . grad) u = viscosity lap(u),
 ! in a periodic square. Each rank owns a rectangle of the grid.
 !
-! Usage: solver CELLS SEED FILE, where CELLS is 128 for a fine run and 32 for a coarse run. FILE gets
-! snapshots of the velocity on the coarse grid, each with its subgrid term. With -DCLOSURE, a coarse
-! run adds the exported network's prediction of that term.
+! Usage: solver CELLS SEED FILE, where CELLS is 128 for a fine run and 32 for a coarse run. FILE
+! gets snapshots of the velocity on the coarse grid, each with its subgrid term. With -DCLOSURE, a
+! coarse run adds the exported network's prediction of that term.
 program solver
   use mpi_f08
 #ifdef CLOSURE

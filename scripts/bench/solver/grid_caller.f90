@@ -1,5 +1,5 @@
-! Calls net_predict_domain on the square of x.bin for 0.1 s, writes y.bin, and prints the seconds per
-! call.
+! Calls net_predict_domain on the square of x.bin for 0.1 s, writes y.bin, and prints the seconds
+! per call.
 program grid_caller
   use net_mod
   implicit none

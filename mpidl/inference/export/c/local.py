@@ -261,7 +261,8 @@ class _Reducer:
         index = tuple(map(int, np.unravel_index(positions[..., 0].argmax(), x.shape[:-1])))
         lines, windows, result_lines = [], [], []
         for axis, (count, size) in enumerate(zip(self._grid, convolution.size, strict=True)):
-            lines.append(positions[(*index[:axis], slice(None), *index[axis + 1 :], axis)])
+            along = np.moveaxis(positions[..., axis], axis, -1)
+            lines.append(along[index[:axis] + index[axis + 1 :]])
             first, mode = _find_padding(lines[-1], count)
             start = -((size - count) // 2)
             result_lines.append(np.arange(start, start + size))
