@@ -298,6 +298,10 @@ class PredictionFile:
         with hdf5.open_file(self.path) as file:
             return DONE not in file or bool(file[DONE][()].any())
 
+    def _has_other_sums(self) -> bool:
+        with hdf5.open_file(self.path) as file:
+            return SUMS in file and file[SUMS].shape[1:] != (self.layout.sums,)
+
     def _can_resume(self) -> bool:
         """Return whether the finished chunks can be trusted; raise for a different prediction."""
         known = self._read_about()
@@ -320,8 +324,9 @@ class PredictionFile:
                 file=self.path,
                 remedy="give the same command as before, or start again with --restart",
             )
-        if lacks_ids or (lacks_row_checksums(version) and self._context.nodes > 1):
-            reason = "wrote other columns" if lacks_ids else "could lose rows on several nodes"
+        is_outdated = lacks_ids or (not is_same_version and self._has_other_sums())
+        if is_outdated or (lacks_row_checksums(version) and self._context.nodes > 1):
+            reason = "wrote other columns" if is_outdated else "could lose rows on several nodes"
             logger.notice(
                 f"{self.path}: this prediction starts again, because mpidl {version} began it, "
                 f"which {reason}"

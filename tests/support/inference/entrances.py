@@ -142,9 +142,10 @@ def predictor(run, x):
     return values_of(model.predict(x if isinstance(x, dict) else {model.spec.features[0].name: x}))
 
 
-def fine_tune(tuned, run, x, y):
+def fine_tune(tuned, run, x, y, is_far):
     """One step on all samples that changes no weight: its loss shows how they were read."""
     options = {"epochs": 1, "batch_size": N, "test": None, "optim": {"lr": 1e-30}}
+    options["checkpoint"] = {"accept_changes": is_far}  # the transforms do not suit such samples
     tuned.append(mpidl.load(run).fit(x, y, output="tuned", overwrite=True, **options))
     return "loss", tuned[0].metrics["loss"][-1]
 
@@ -159,7 +160,7 @@ def call_loaded(run, x):
 
 def list_entrances(family, run, case, address):
     """Yield (entrance, form, function) for one oddity. Without an address, there is no server."""
-    _, file, y, forms = case
+    oddity, file, y, forms = case
     commands = {"predict": predict, "evaluate": evaluate, "quantize": quantized}
     commands |= {} if run == "step" else {"export --samples": exported}
     for name, function in (commands | ({"query": query} if address else {})).items():
@@ -179,7 +180,7 @@ def list_entrances(family, run, case, address):
         yield "Run.evaluate", form, partial(run_evaluate, run, *pair)
         if (run == "builtin" and form not in ("list", "tensor")) or form == "file":
             tuned = []
-            yield "Run.fit", form, partial(fine_tune, tuned, run, x, label)
+            yield "Run.fit", form, partial(fine_tune, tuned, run, x, label, oddity == "far")
             if tuned:
                 yield "fit, then file", form, partial(run_predict, tuned[0], file)
         if form != "file" and (run != "step" or form == "array"):  # it refuses every step

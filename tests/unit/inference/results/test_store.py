@@ -68,6 +68,20 @@ def test_what_another_version_has_begun_goes_on(
     again.close()
 
 
+def test_a_job_of_another_version_with_other_sums_starts_again(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = replace(LAYOUT, about={"version": "0.15.0"})
+    store = PredictionFile(tmp_path / "p.h5", before, init(), restart=False)
+    fill(store, [1])
+    store.close()
+    now = replace(LAYOUT, about={"version": "0.16.0"}, sums=3)
+    again = PredictionFile(tmp_path / "p.h5", now, init(), restart=False)
+    again.close()
+    assert again.pending.tolist() == [0, 1, 2, 3, 4]
+    assert "starts again" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(("version", "pending"), [("0.4.0", 5), ("0.5.0", 4)])
 def test_several_nodes_do_not_trust_rows_without_checksums(
     tmp_path: Path, version: str, pending: int
