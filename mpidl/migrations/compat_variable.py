@@ -12,5 +12,5 @@ def exit_if_restoring(value: str) -> None:
     if RESTORING.intersection(value.split("+")):
         sys.exit(
             f"error: MPIDL_COMPAT={value} selects behavior that mpidl no longer has\n"
-            "  what to do: follow the upgrade steps of 0.15.0 in CHANGELOG.md, then unset it"
+            "  what to do: follow the upgrade steps of 0.15.0 in UPGRADING.md, then unset it"
         )

@@ -24,7 +24,7 @@ class Case(NamedTuple):
     """A table with the column "x" under test.
 
     Attributes:
-        changed: Text in CHANGELOG.md that lists why the samples differ from some release's.
+        changed: Text in UPGRADING.md that lists why the samples differ from some release's.
     """
 
     cells: Sequence[Any]

@@ -69,7 +69,7 @@ def test_a_variable_that_restored_behavior_is_refused(value, status):
     name = "MPIDL_COMPAT"
     command = [sys.executable, "-c", "import mpidl"]
     result = subprocess.run(command, env=os.environ | {name: value}, capture_output=True, text=True)
-    assert result.returncode == status == (name in result.stderr) == ("CHANGELOG" in result.stderr)
+    assert result.returncode == status == (name in result.stderr) == ("UPGRADING" in result.stderr)
 
 
 @pytest.mark.ci("False-None-False")
