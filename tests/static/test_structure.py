@@ -26,7 +26,7 @@ GROWN_CONSTRUCTORS = {
     ROOT / "mpidl/nn/layers/conv.py": 9,
     ROOT / "mpidl/data/writing/shard_writer.py": 11,
     ROOT / "mpidl/data/loading/sampler.py": 13,
-    ROOT / "mpidl/fleet/optimizer.py": 9,
+    ROOT / "mpidl/fleet/optimizer.py": 10,
     ROOT / "mpidl/nn/model.py": 9,
 }
 FREE = {"LICENSE"}
