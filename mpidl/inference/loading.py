@@ -29,7 +29,12 @@ from mpidl.models.pretrained.folder import loading
 from mpidl.models.pretrained.model import load_pretrained
 from mpidl.models.pretrained.processor import find_tokenizer
 from mpidl.models.weights.safetensors import PYTHON_STATE, SUFFIX, open_tensors, reject_problems
-from mpidl.models.weights.state_dicts import COUNTER, match_state_names, read_state_dict
+from mpidl.models.weights.state_dicts import (
+    COUNTER,
+    match_state_names,
+    read_saved_arguments,
+    read_state_dict,
+)
 from mpidl.nn import Model
 from mpidl.storage import decrypted_path
 
@@ -87,8 +92,13 @@ def _construct(source: ModelSource, options: ModelOptions, config: ModelConfig) 
         with open_tensors(weights) as file, loading("the Python state", weights):
             if encoded := (file.metadata() or {}).get(PYTHON_STATE):
                 saved = decode_state(base64.b64decode(encoded, validate=True), config.name)
+    arguments = asdict(config.options)
+    unset = arguments.keys() - {given.partition("=")[0].strip() for given in options.model_arg}
+    if weights is not None and (first := list_shards(weights)[0]).suffix != SUFFIX:
+        recorded = read_saved_arguments(first)  # `locate_model` has checked the user's consent
+        arguments |= {name: recorded[name] for name in unset & recorded.keys()}
     with PROCESSORS.seeded(saved.seed if saved else 0, exact=True):
-        module = config.chosen.plain_module(asdict(config.options))
+        module = config.chosen.plain_module(arguments)
     if is_lightning(module):
         attach_trainer(module)
     _shard_mapped_parameters(module)
@@ -96,8 +106,7 @@ def _construct(source: ModelSource, options: ModelOptions, config: ModelConfig) 
         stored = set(map(id, module.state_dict(keep_vars=True).values()))
         Attributes(module, stored, PROCESSORS.kind).restore(saved.changes, stored)
     if weights is not None:
-        given = {argument.partition("=")[0].strip() for argument in options.model_arg}
-        _load_state(module, weights, asdict(config.options).keys() - given)
+        _load_state(module, weights, unset)
     return module
 
 

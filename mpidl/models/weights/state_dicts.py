@@ -85,6 +85,24 @@ def read_state_dict(
         raise ConfigError(what, file=path, remedy=remedy) from error
 
 
+def read_saved_arguments(path: Path) -> dict[str, object]:
+    """Return the hyperparameters of a Lightning checkpoint that are plain values.
+
+    The caller checks the consent. `read_state_dict` reports a file that cannot be read.
+    """
+    torch = load_extra("torch", "reading pickled weights")
+    with suppress(Exception), decrypted_path(path) as plain:  # an unpickler may raise anything
+        saved = torch.load(plain, map_location="meta", weights_only=True)["hyper_parameters"]
+        return {name: value for name, value in saved.items() if _is_plain(value)}
+    return {}
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, list | tuple | dict):
+        return all(map(_is_plain, value.values() if isinstance(value, dict) else value))
+    return value is None or type(value) in _SCALARS
+
+
 def _report_changed_arguments(
     path: Path, changed: list[str], defaults: Collection[str] | None
 ) -> None:

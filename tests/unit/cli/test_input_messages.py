@@ -59,7 +59,7 @@ class Net(torch.nn.Linear):
         self.hparams = {"activation": activation, "sizes": sizes, "gain": gain}
 
     def predict_step(self, batch):
-        return self(batch["x"])
+        return getattr(torch, self.hparams["activation"])(self(batch["x"]))
 """
 
 
@@ -77,10 +77,15 @@ def test_other_hyperparameters_of_a_lightning_checkpoint(capsys, activation):
     train(model={"name": "net.py:Net", "weights": "last.ckpt", "allow_pickle": True})
     assert ("set model.activation=tanh" in capsys.readouterr().err) == (activation == "tanh")
     weights = "--weights last.ckpt --allow-pickle"
-    predict = f"predict net.py:Net data/train {weights} --overwrite --out p.csv"
-    assert bool(main(predict.split())) == (activation == "tanh")
-    if activation == "tanh":
-        assert "--model-arg activation=tanh" in capsys.readouterr().err
-        assert not Path("p.csv").exists()
-        command(f"{predict} --model-arg activation=tanh")
-        command(f"{predict} --model-arg activation=relu")
+    predict = f"predict net.py:Net data/train {weights} --overwrite --out p.npz"
+    results = []
+    for option in "", f"--model-arg activation={activation}", "--model-arg activation=sin":
+        command(f"{predict} {option}")
+        with np.load("p.npz") as file:
+            results += [array for array in file.values() if array.dtype.kind == "f"]
+    unset, same, other = results
+    assert np.array_equal(unset, same) and not np.allclose(unset, other)
+    # A value that the constructor changes cannot be restored.
+    Path("fixed.py").write_text(NET.replace('"gain": gain', '"gain": 2 * gain'))
+    assert main(predict.replace("net.py", "fixed.py").split())
+    assert "--model-arg gain=1" in capsys.readouterr().err

@@ -86,7 +86,7 @@ def test_drop_last_shortens_the_epoch_and_cannot_change_on_a_resume(context):
     train(stored(drop_last=True), context)
     assert read_meta("run").step == 2 * 5
     with raises(ConfigError, setting="data.drop_last"):
-        start(stored(), context, resume=True)
+        start(stored(drop_last=False), context, resume=True)
 
 
 @pytest.mark.ci

@@ -105,6 +105,7 @@ OF_EACH_JOB = (
     ),  # of fields and forecasts
     "data.use_groups",  # of grouped splits
     "model.allow_pickle",
+    "optim.automatic",  # it only names the keys that mpidl has chosen
     "train.round_micro_batches",  # it needs several ranks
     *("data.driver", "data.verify", "data.workers", "data.window_bytes", "data.read_bytes"),
     *("data.weights", "data.collate", "data.ragged", "data.source", "data.code"),
