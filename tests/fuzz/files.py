@@ -127,6 +127,12 @@ def _huggingface(folder: Path) -> Target:
     return Target([seed], by_file(folder / "b.arrow", read_all))
 
 
+@target("JSON array", "mpidl.importers.tables.arrow_file")
+def _json_array(folder: Path) -> Target:
+    seed = b'[{"a": {"b": 1.5}, "y": "u"},\n {"a": {"b": 2}, "y": "v"}]'
+    return Target([seed], by_file(folder / "a.json", read_all))
+
+
 @target("TIFF file", "mpidl.importers.common.tiff")
 def _tiff(folder: Path) -> Target:
     pytest.importorskip("tifffile").imwrite(folder / "a.tif", np.ones((2, 5, 6), np.uint16))

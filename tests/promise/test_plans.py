@@ -32,7 +32,8 @@ def read_samples(folder):
 @pytest.mark.parametrize("is_trained_again", [False, True])
 def test_predictions(name, is_trained_again, capfd):
     if is_trained_again:
-        command("train run.toml --set data.named_axes=false")  # as the stored model was
+        # As the stored model was
+        command("train run.toml --set data.named_axes=false --set optim.name=sgd")
     command(f"predict {'run' if is_trained_again else 'model.h5'} {name} --out actual.h5")
     assert WARNING in capfd.readouterr().err
     with h5py.File("actual.h5") as actual, h5py.File("expected.h5") as expected:

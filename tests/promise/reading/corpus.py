@@ -58,7 +58,7 @@ CASES = {
     "ids": Case(range(100, 160), "id columns such as", name="store_id"),
     "thousands": Case(["1,200", "950"]),
     "decimal commas": Case(["1,5", "2,25"], separator=";"),
-    "three decimals": Case(["1.250", "8.125"], separator=";"),
+    "three decimals": Case(["1.250", "8.125"], "between semicolons", separator=";"),
     "watts": Case([f"{n}.2 W" for n in range(ROWS)], "numbers with units"),
     "some units": Case(["5 km", "12", "7 km"]),
     "multipliers": Case(["5K", "1.5M"], "numbers with units"),
