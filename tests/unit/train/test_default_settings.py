@@ -1,5 +1,7 @@
 """A run learns with the settings that it is not given, and a resume keeps them."""
 
+from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +11,7 @@ import mpidl
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
 from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.errors import NumericsError
+from mpidl.train import evaluator
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 
 FILE = 'data.train = "data/train"\ndata.test = "data/test"\nmodel = "mlp"\ntrain.output = "run"\n'
@@ -73,3 +76,20 @@ def test_a_coupled_loss_gets_no_tiny_batch_and_no_validation_loss_of_nan(rng):
     assert newest().step == 4 * 3 and np.isfinite(newest().metrics["loss"])
     with pytest.raises(NumericsError, match="validation loss is NaN"):
         mpidl.fit(x, y, validation=(x[::2], y[::2]), epochs=1, output="other", **settings)
+
+
+@pytest.mark.parametrize("losses", [[np.nan, 2.0, np.nan], [np.nan] * 3])
+def test_a_rollout_may_diverge_unless_it_always_does(losses, rng, monkeypatch):
+    evaluate, remaining = evaluator.evaluate, iter(losses)
+
+    def diverge(*arguments, **options):
+        loss = next(remaining)
+        return replace(evaluate(*arguments, **options), loss=loss, score=-loss)
+
+    monkeypatch.setattr(evaluator, "evaluate", diverge)
+    series = {"u": rng.normal(size=(20, 4, 16, 1)).astype("f4")}
+    task = {"name": "rollout", "history": 2, "dimensions": 1}
+    settings = {"model": {"name": "fno", "size": "tiny"}, "train": {"baselines": False}}
+    with nullcontext() if 2 in losses else pytest.raises(NumericsError, match="after step 3"):
+        mpidl.fit(series, task=task, epochs=3, batch_size=16, output="run", **settings)
+    assert Path("run/checkpoints/best.h5").exists() == (2 in losses)

@@ -131,9 +131,9 @@ def test_a_run_that_gets_no_better_ends(folder: Path, context: Any) -> None:
 def test_an_evaluation_that_is_nan_is_no_best_one(
     folder: Path, context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rollout may diverge at first."""
+    """A metric may be undefined at first, as the correlation of a constant output is."""
     scores = iter([math.nan, -3.0, -2.0, math.nan, -2.5])
-    found = (Evaluation(-score, SAMPLES, score=score) for score in scores)
+    found = (Evaluation(1.0, SAMPLES, score=score) for score in scores)
     monkeypatch.setattr("mpidl.train.evaluator.evaluate", lambda *args, **options: next(found))
     assert run(folder, context, epochs=9, patience=2).steps == 5 * 5
     assert read_best_score(folder / "run" / "checkpoints") == -2

@@ -184,7 +184,7 @@ def test_a_dataset_in_the_settings_is_kept_when_fitting_new_samples(split):
     first = mpidl.fit(*samples(100, 9), model=MODEL, epochs=1, verbose=False)
     held_out = first.settings["data"]["validation"]
     run = first.fit(*samples(60, 3), data={split: held_out}, verbose=False)
-    assert run.metrics["samples"] == [20]
+    assert run.metrics["samples"] == [20, 20]  # the initial weights are evaluated too
     with pytest.raises(ConfigError, match="without x"):
         run.fit(epochs=1, **{split: samples(9, 2)})
 
