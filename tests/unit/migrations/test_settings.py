@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from mpidl.config import build_config, load_config
+from mpidl.config.load import add_default_optimizer
 from mpidl.errors import ConfigError
 
 DATA = '[data]\ntrain = "a"\n'
@@ -83,7 +84,9 @@ def test_a_file_of_0_1_0_means_what_it_meant(tmp_path: Path, name: str) -> None:
     text, now = FORMER[name]
     notes: list[str] = []
     found = load_config(former(tmp_path, text), note=notes.append)
-    assert found == build_config({"data": {"train": "a"}, **now}, "here")
+    expected = {"data": {"train": "a"}, **now}
+    add_default_optimizer(expected, {})
+    assert found == build_config(expected, "here")
     assert len(notes) == 1 and "mpidl 0.1.0" in notes[0]
 
 
