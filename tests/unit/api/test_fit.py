@@ -397,4 +397,5 @@ def test_a_resume_does_not_need_the_initial_weights() -> None:
         mpidl.fit(*later, epochs=3, output="parts", overwrite=True, **options)
     resumed = mpidl.fit(*later, epochs=3, output="parts", resume=True, **options)
     np.testing.assert_array_equal(resumed.predict(x), whole.predict(x))
-    assert resumed.metrics["loss"][1:] == whole.metrics["loss"]
+    initial, _, *later_losses = resumed.metrics["loss"]  # the second one is that of step 5
+    assert [initial, *later_losses] == whole.metrics["loss"]
