@@ -59,6 +59,7 @@ class JobFacts:
         has_optimizers: The module defines `configure_optimizers`.
         is_on_gpu: This rank computes on a GPU.
         transport: How gradients travel between the ranks.
+        drops_last: The job omits an incomplete last batch, by a setting or for a coupled loss.
     """
 
     is_module: bool
@@ -72,6 +73,7 @@ class JobFacts:
     has_optimizers: bool
     is_on_gpu: bool
     transport: str
+    drops_last: bool
 
     @classmethod
     def of(cls, parts: Parts, trials: Trials) -> JobFacts:
@@ -98,6 +100,7 @@ class JobFacts:
             has_optimizers=isinstance(parts.rate, ModuleOptimizers),
             is_on_gpu=model.ops.name != "numpy",
             transport=parts.strategy.transport,
+            drops_last=bool(parts.plan.config.data.drop_last),
         )
 
     @property
@@ -136,6 +139,8 @@ class Equivalence:
         self._config = trials.config
         if trials.is_split_by_ranks:  # the references then draw the same random numbers
             self._config = with_micro_batches(trials.config, facts.data_ranks)
+        if facts.drops_last:
+            self._config = with_settings(self._config, {"data.drop_last": True})
         self._facts = facts
         self._is_repeatable = is_repeatable
 

@@ -137,7 +137,7 @@ def test_an_index_does_not_settle_ambiguous_axes(run):
     mpidl.fit("last", **BRIEF)
 
 
-def test_a_model_compares_its_input_with_the_training_data(run, caplog):
+def test_a_model_compares_its_input_with_the_training_data(run):
     x, y = draw_table()
     trained = mpidl.fit(x, y, **BRIEF)
     predictor, model = mpidl.Predictor(trained.path), mpidl.load_model(trained.path)

@@ -140,6 +140,9 @@ def test_a_large_plot_does_not_hide_the_hdf5_file_of_a_folder(run):
     Path("raw").mkdir()
     write_arrays("raw/a.h5", {"x": normal(40, 3)})
     image.fromarray(normal(100, 50).view("u1")).save("raw/plot.png")
+    run("shard raw --out one")  # a single image is no dataset
+    assert load_manifest("one").samples == 40
+    image.fromarray(normal(100, 50).view("u1")).save("raw/other.png")
     assert "--format hdf5 or --format images" in run("shard raw --out data", fails=True)
     run("shard raw --format hdf5 --out data")
     assert load_manifest("data").samples == 40
