@@ -19,7 +19,7 @@ PAGE = "docs/guide/data.md"
 
 
 @pytest.mark.slow
-@shows(PAGE, "12 predictions", "in data/later", "[model]")
+@shows(PAGE, "12 predictions", "in data/held-out", "[model]")
 @checks(PAGE, data="columns = 2", commands="look plants.csv", shown="with best.h5", more="--like")
 def test_table_to_predictions(terminal, data, commands, shown, more):
     folder = terminal.folder
