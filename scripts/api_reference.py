@@ -40,7 +40,6 @@ FIRST = {
 }
 HEADER = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
 # `fit` and `fleet.init` accept this argument and ignore it, so no program should pass it.
-IGNORED_ARGUMENT = "defaults"
 SECTION = re.compile(r"(Args|Attributes|Raises|Returns|Yields|Examples?|Notes?):")
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
@@ -227,8 +226,7 @@ def signature(name: str, function: Any, returns: bool = True) -> str:
             default=empty if parameter.default is empty else Verbatim(literal(parameter.default)),
         )
         for parameter in original.parameters.values()
-        if parameter.name not in ("self", "cls", IGNORED_ARGUMENT)
-        and not parameter.name.startswith("_")
+        if parameter.name not in ("self", "cls") and not parameter.name.startswith("_")
     ]
     result = original.return_annotation
     arrow = f" -> {result}".replace(" ", "\0") if returns and isinstance(result, str) else ""
@@ -249,7 +247,7 @@ def literal(value: Any) -> str:
 
 def markdown(docstring: str | None, attributes: Collection[str] | None = None) -> Iterator[str]:
     """Convert a Google-style docstring to blocks of Markdown, with only `attributes` if given."""
-    text = re.sub(rf"\n +{IGNORED_ARGUMENT}: .*", "", inspect.cleandoc(docstring or ""))
+    text = inspect.cleandoc(docstring or "")
     text = re.sub(r"(?<!`)docs/([\w/-]+)\.md(#[\w-]+)?", r"[\1](../../\1.md\2)", text)
     section = ""
     for block in filter(None, re.split(r"\n\n+", text)):

@@ -476,7 +476,6 @@ def fit(
             validation: The validation set, in the same forms as `test`. It selects the best
             checkpoint. Defaults to 0.2 if `test` is not given either. A dataset folder is never
             split; its "validation" split is used if it has one.
-            defaults: Has no effect.
             batch_size: Global batch size, summed over all ranks.
             seed: Random seed for weight initialization and shuffling.
             task: "classification", "regression", ... (default: inferred from the labels).

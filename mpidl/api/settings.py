@@ -24,7 +24,6 @@ from mpidl.base.usercode.signature import parameters_of
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, build_config
 from mpidl.config.inputs import EXPANDED, WRITER
-from mpidl.config.load import IGNORED
 from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.exact import RecipeTrial, apply_exact_recipe, may_be_exact
@@ -59,7 +58,6 @@ class FitSettings(TypedDict, total=False):
     """Further keyword arguments of `fit`, including the sections of a run's settings."""
 
     validation: Any
-    defaults: object
     batch_size: int
     seed: int
     task: str | Mapping[str, Any]
@@ -118,12 +116,12 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
     """
     sections: Tree = {}
     options: Tree = {}
-    arguments = *SHORT, IGNORED, "validation", "callbacks", *FitOptions.__annotations__
+    arguments = *SHORT, "validation", "callbacks", *FitOptions.__annotations__
     known = list(dict.fromkeys([*arguments, *Config.keys()]))
     for name, value in given.items():
         if name not in known:
             raise ConfigError(f"has no argument {name!r}", where=WHERE, remedy=_meant(name, known))
-        if value is None or name in (IGNORED, "validation", "callbacks"):  # not settings
+        if value is None or name in ("validation", "callbacks"):  # not settings
             continue
         if name == "model":
             # A module instance may be pretrained on raw inputs, so do not normalize them.

@@ -261,7 +261,8 @@ class Trials:
             train = replace(config.train, max_steps=min(last, config.train.max_steps or last))
             trainer.config = replace(trainer.config, train=train)
             parts.step.lag = 0  # a GPU must not start a step before the previous one is recorded
-            trainer.parts = dataclasses.replace(parts, evaluator=None)
+            plan = dataclasses.replace(parts.plan, config=trainer.config)
+            trainer.parts = dataclasses.replace(parts, plan=plan, evaluator=None)
             with _fix_random_numbers(fixed, parts):
                 trainer.run()
             trainer.parts = parts

@@ -14,7 +14,6 @@ from mpidl.comm import launcher
 from mpidl.comm.context import Context
 from mpidl.comm.hangs import watchdog
 from mpidl.config import SyncConfig
-from mpidl.config.load import describe_ignored_key
 from mpidl.distributed.paddle import is_paddle_imported, is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet.paddle_strategy import check_paddle_flags, connect_paddle, require_all_reduce
@@ -70,7 +69,6 @@ def init(
     *,
     comm: MPITypes.Comm | Context | None = None,
     is_collective: bool = True,
-    defaults: object = None,
     **options: Any,
 ) -> None:
     """Initialize MPI and select the strategy for optimizers that are created later. Collective.
@@ -84,7 +82,6 @@ def init(
         comm: The ranks that train. Defaults to the ranks of an earlier `init`, or to all ranks.
             Only these ranks call this package, and they never wait for other ranks.
         is_collective: Accepted for compatibility with PaddlePaddle; must be True.
-        defaults: Has no effect.
         options: The strategy's options, as in the [sync] section. They override the options of a
             `DistributedStrategy`.
 
@@ -129,8 +126,6 @@ def init(
         context = ranks.join_ranks(comm, given if usable else None)
     with context.fail_together("fleet.init"):
         _settings = DistributedStrategy(name, options).settings()
-    if defaults is not None and context.is_root:
-        logger.notice(describe_ignored_key("fleet.init"))
     _context = context
     limit = _settings.watchdog
     watchdog.start(context.comm, None if limit == "auto" else limit)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from mpidl.migrations import Tree, settings_1, settings_14
@@ -33,4 +33,11 @@ def open_file(tree: Tree, note: Callable[[str], None]) -> dict[str, Any]:
     if renamed := settings_1.list_renamed(tree):
         note(f"has settings of mpidl 0.1.0 ({', '.join(renamed)}): they are still supported")
         tree = settings_1.migrate(tree)
-    return settings_14.drop_removed(tree)
+    settings = settings_14.drop_removed(tree)
+    settings.pop("defaults", None)  # the checkpoints have the values that it selected
+    return settings
+
+
+def open_overrides(overrides: Sequence[str]) -> list[str]:
+    """Convert the values of `--set` in a job script, which has no version either."""
+    return [text for text in overrides if text.partition("=")[0].strip() != "defaults"]

@@ -201,8 +201,6 @@ def unknown_key(place: Place, key: str, known: Iterable[str]) -> ConfigError:
     is_run = bool(place.path) or "optim" in keys  # not the top level of another kind of file
     setting = find_setting(str(key), ".".join(place.path), keys) if is_run else ""
     remedy = setting_hint(setting) if setting else nearest(key, keys, place.name(""))
-    if key == "defaults" and place.path:
-        remedy = "move this line to the top of the file, above the first section"
     return place.error(f"unknown key {place.name(key)!r}", key, remedy=remedy)
 
 

@@ -15,45 +15,14 @@ at steps 80, 100, 160 and 200. Each answer is the same on all ranks, and needs n
 
 from __future__ import annotations
 
-import dataclasses
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
-from mpidl.comm.context import Context
-from mpidl.config import Config
-from mpidl.config.plan import EPOCH_HOOK, RunPlan
-from mpidl.optim import RunState
+from mpidl.config.plan import EPOCH_HOOK
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
-from mpidl.train.observers.defaults import NoCallbacks
-from mpidl.train.observers.events import Observer
-from mpidl.train.state.position import Position
-from mpidl.train.state.saver import Saver
 
 if TYPE_CHECKING:
-    from mpidl.train.callbacks.runner import CallbackRunner
-
-
-class RunComponents(Protocol):
-    """The public members of a `Trainer` that its loop uses.
-
-    They are looked up at each use, because programs may assign or override them.
-    """
-
-    config: Config
-    context: Context
-    parts: Parts
-    position: Position
-    saver: Saver
-    observers: list[Observer]
-    callbacks: CallbackRunner | NoCallbacks
-
-    @property
-    def planned_steps(self) -> int:
-        """Total number of steps of the run, unless it stops early."""
-
-    def replicas_kept(self) -> AbstractContextManager[RunState]:
-        """Provide the run state, and undo any averaging of the replicas afterward."""
+    from mpidl.train.trainer import Trainer
 
 
 def find_counting_code(parts: Parts, hooks: frozenset[str]) -> str:
@@ -84,16 +53,8 @@ def find_counting_code(parts: Parts, hooks: frozenset[str]) -> str:
 class Timetable:
     """Determines what is due at the current step of a run."""
 
-    def __init__(self, run: RunComponents) -> None:
+    def __init__(self, run: Trainer) -> None:
         self._run = run
-
-    @property
-    def plan(self) -> RunPlan:
-        """The plan for the run's configuration, which a program may have replaced."""
-        plan = self._run.parts.plan
-        if plan.config is self._run.config:
-            return plan
-        return dataclasses.replace(plan, config=self._run.config)
 
     @property
     def last_step(self) -> int:
@@ -106,19 +67,19 @@ class Timetable:
     @property
     def next_pause(self) -> int:
         """The next step after which the ranks synchronize, and may evaluate and save."""
-        return min(self.plan.next_pause(self._run.position.step), self.last_step)
+        return min(self._run.parts.plan.next_pause(self._run.position.step), self.last_step)
 
     @property
     def next_evaluation(self) -> int:
         """The next step after which the run evaluates, or ends."""
-        plan, step = self.plan, self._run.position.step
+        plan, step = self._run.parts.plan, self._run.position.step
         return min(plan.config.train.next_validation(step, plan.validation_steps), self.last_step)
 
     @property
     def next_checkpoint(self) -> int:
         """The next step after which a checkpoint is planned."""
-        step = self._run.position.step
-        return min(step + every - step % every for every in self.plan.checkpoint_intervals)
+        plan, step = self._run.parts.plan, self._run.position.step
+        return min(step + every - step % every for every in plan.checkpoint_intervals)
 
     @property
     def has_steps_left(self) -> bool:
@@ -133,7 +94,7 @@ class Timetable:
     @property
     def is_scheduled(self) -> bool:
         """Whether the plan has an evaluation, and a checkpoint with it, after the current step."""
-        return self.plan.validates_at(self._run.position.step)
+        return self._run.parts.plan.validates_at(self._run.position.step)
 
     @property
     def is_plain_epoch_end(self) -> bool:

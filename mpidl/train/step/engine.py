@@ -25,7 +25,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from mpidl.comm.context import Context
 from mpidl.nn import Loss, Model
@@ -33,7 +33,7 @@ from mpidl.optim import LossScaler, Optimizer, Stateful
 from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.components import MicroBatch as MicroBatch
-from mpidl.train.step.components import PendingResult, StepComponents
+from mpidl.train.step.components import PendingResult
 from mpidl.train.step.components import StepBatch as StepBatch
 from mpidl.train.step.components import StepOptions as StepOptions
 from mpidl.train.step.dynamic_parameters import DynamicParameters
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 class StepParts:
     """The constructors of the three parts of a `TrainingStep`."""
 
-    passes: Callable[[StepComponents, StepOptions], BatchPasses] = ModelPasses
+    passes: Callable[[TrainingStep, StepOptions], BatchPasses] = ModelPasses
     update: Callable[[StepExecutor], StepUpdate] = SingleUpdate
     executor: type[StepExecutor] = ImmediateExecutor
 
@@ -92,7 +92,6 @@ class TrainingStep:
     stateful: Mapping[str, Stateful] = MappingProxyType({})
     probe: Callable[[Context], None] | None = None
     division: Division | None = None
-    _owner_of_parts: TrainingStep | None = None
 
     def __init__(
         self,
@@ -126,27 +125,10 @@ class TrainingStep:
             self.is_queued = True
             # With dynamic loss scaling, the next step needs the new scale.
             self.lag = int(options.ahead and not self.scaler.dynamic)
-        self._options_of_parts = options
-        self._has_default_parts = parts == StepParts()
-        self._build_step_parts(parts)
-
-    def _build_step_parts(self, parts: StepParts) -> None:
-        options = self._options_of_parts
         # A reference cycle would keep the model's memory until the next garbage collection.
         self._passes = parts.passes(weakref.proxy(self), options)
         self._executor_part = parts.executor(self._passes, options)
         self._update_part = parts.update(self._executor_part)
-
-    def __copy__(self) -> Self:
-        """Return a step with the same components, which may outlive this one."""
-        copied = object.__new__(type(self))
-        vars(copied).update(vars(self))
-        if self._has_default_parts:
-            copied._build_step_parts(StepParts())
-        else:
-            # Other parts hold hooks and queued steps, so they are shared, and need their owner.
-            copied._owner_of_parts = self
-        return copied
 
     def run(
         self,

@@ -12,8 +12,6 @@ import os
 import sys
 import types
 from functools import partial
-from importlib.machinery import ModuleSpec
-from importlib.util import module_from_spec
 from typing import Any
 
 import numpy as np
@@ -207,9 +205,6 @@ def install() -> None:
     require_compiler()
     cupy, cupyx = make()
     sys.modules.update({"cupy": cupy, "cupyx": cupyx, "cupy.cuda": cupy.cuda})
-    # Emulators written for 0.4 delete the entry of this former module.
-    spec = ModuleSpec("mpidl.nn.torch.cuda", None)
-    sys.modules.setdefault(spec.name, module_from_spec(spec))
     for name in ("runtime", "nccl"):
         sys.modules[f"cupy.cuda.{name}"] = getattr(cupy.cuda, name)
     from mpidl.backend.cuda.matmul import cublaslt as binding

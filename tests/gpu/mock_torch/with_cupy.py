@@ -90,7 +90,6 @@ def _count_collectives():
 def install():
     settings.read(f"devices={mock_torch.DEVICES},capability=8.0,late=0")
     fake_cupy.install()
-    sys.modules.pop("mpidl.nn.torch.cuda", None)
     cupy = sys.modules["cupy"]
     cupy.__spec__ = importlib.util.spec_from_loader("cupy", None)
     cupy.from_dlpack = _from_dlpack

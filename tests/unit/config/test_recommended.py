@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.config import build_config
+from mpidl.config import build_config, load_config
 from mpidl.config.plan import RunPlan
 from mpidl.config.recommended import apply_recommended
 from mpidl.train.trainer import Trainer
@@ -47,20 +47,13 @@ def test_the_recipe_applies_silently_where_it_is_relevant(sync, optimizer, expec
     assert not [*notes, *RunPlan(config, 100, 2).find_unused()]
 
 
-@pytest.mark.parametrize("value", ["0.8", "0.14", 0.1, "9.9", "", True, ["0.8"], {"a": 1}])
-def test_any_value_of_the_line_gets_one_note_and_has_no_effect(value):
-    notes = []
-    assert configure(notes.append, defaults=value, **SIGN) == configure(**SIGN)
-    assert len(notes) == 1 and "no effect" in notes[0]
-
-
-@pytest.mark.ci
-def test_fit_notes_the_argument_once_and_stores_it_nowhere(run, capsys):
-    x, y = vectors().values()
-    mpidl.fit(x, y, epochs=1, defaults="0.9", output="run")
-    assert capsys.readouterr().err.count("defaults has no effect") == 1
-    for name in ("run.toml", "config.json"):
-        assert "defaults" not in Path("run", name).read_text()
+def test_a_stored_file_and_a_job_script_with_defaults_still_load(tmp_path):
+    plain, stored = tmp_path / "plain.toml", tmp_path / "stored.toml"
+    plain.write_text('[data]\ntrain = "shards"\n')
+    stored.write_text(f'defaults = "0.13"\n{plain.read_text()}')
+    expected = load_config(plain, ["train.epochs=3"])
+    assert load_config(stored, ["train.epochs=3"]) == expected
+    assert load_config(plain, ['defaults="0.13"', "train.epochs=3"]) == expected
 
 
 @pytest.mark.ci

@@ -164,16 +164,6 @@ def test_a_negative_rate_is_an_error_even_if_rank_0_takes_no_step(strategy, lr, 
     run_program((0, 0), run)
 
 
-@pytest.mark.parametrize("value", [None, "0.8", "unknown", 0.1])
-def test_the_argument_defaults_has_no_effect_and_gets_one_note(value, capfd):
-    def run(context):
-        fleet.init("hogwild", defaults=value)
-        return build().strategy.options.average_every
-
-    assert run_program((0, 1), run) == [1, 1]
-    assert capfd.readouterr().err.count("no effect") == (value is not None)
-
-
 def test_a_recipe_has_a_warmup_only_in_a_loop_of_known_length():
     def run(context):
         fleet.init("local_sgd")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -222,10 +221,3 @@ def test_a_step_is_freed_without_the_garbage_collector(context):
     reference = weakref.ref(step)
     del step
     assert reference() is None
-
-
-def test_a_copy_of_a_step_outlives_the_original(context):
-    copied = copy.copy(make(build(), context))
-    plain = make(build(), context)
-    for _ in range(2):
-        assert copied.run(batches(), 0.1).loss == plain.run(batches(), 0.1).loss
