@@ -235,12 +235,12 @@ def cupy_with_torch(torch_backend: str) -> Any:
 @pytest.fixture
 def many_strips(gpu_ops: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The backend for GPUs, which cuts even small matrices into many strips."""
-    from mpidl.backend.cuda.matmul import strips
+    from mpidl.backend.cuda import reductions
 
-    monkeypatch.setattr(strips, "SMALLEST", 16)
-    strips.count_strips.cache_clear()
+    monkeypatch.setattr(reductions, "SMALLEST", 16)
+    reductions.count_strips.cache_clear()
     yield gpu_ops
-    strips.count_strips.cache_clear()
+    reductions.count_strips.cache_clear()
 
 
 @pytest.fixture

@@ -19,26 +19,26 @@ from numpy.lib import NumpyVersion
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.cuda import sequence
+from mpidl.backend.cuda import reductions, sequence
 from mpidl.backend.cuda.checks.fast_paths import enabled_fast_paths
 from mpidl.backend.cuda.compress import DeviceCompressOps
-from mpidl.backend.cuda.conv import POOLING, DeviceConvOps
+from mpidl.backend.cuda.conv import DeviceConvOps
 from mpidl.backend.cuda.glue import DeviceGlueOps
 from mpidl.backend.cuda.graphs import Graphs
 from mpidl.backend.cuda.launch import KernelLauncher, count_sms
-from mpidl.backend.cuda.matmul import strips
 from mpidl.backend.cuda.matmul.dense import DeviceDenseOps, make_products
 from mpidl.backend.cuda.matmul.stacks import StackedProducts
-from mpidl.backend.cuda.matmul.strips import DeviceSumOps
 from mpidl.backend.cuda.normalization import DeviceBatchNormOps, DeviceGroupNormOps
 from mpidl.backend.cuda.optim import DeviceOptimOps
+from mpidl.backend.cuda.pooling import POOLING, DevicePoolingOps
+from mpidl.backend.cuda.reductions import DeviceSumOps
 from mpidl.backend.cuda.sequence import DeviceAttentionOps
 from mpidl.backend.cuda.staging import Numbers, PinnedStaging
 from mpidl.backend.ops import Ops
 from mpidl.base.accelerator.process import has_cuda_context, using_gpu
 from mpidl.errors import BackendError
 
-_MULTI_PASS = strips.DIVIDED | sequence.DIVIDED | POOLING  # operations made of other kernels
+_MULTI_PASS = reductions.DIVIDED | sequence.DIVIDED | POOLING  # operations made of other kernels
 SMALL_GRAPHS = 1 / 16  # of the memory in use: graphs up to this size survive eager work
 
 
@@ -67,6 +67,7 @@ def load_cufft() -> None:
 class CupyOps(
     DeviceAttentionOps,
     DeviceConvOps,
+    DevicePoolingOps,
     DeviceCompressOps,
     DeviceDenseOps,
     DeviceGlueOps,

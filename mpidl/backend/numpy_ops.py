@@ -22,9 +22,9 @@ from numpy.typing import DTypeLike
 
 from mpidl.backend import kernels
 from mpidl.backend.array import Array, HostArray
+from mpidl.backend.compiled_ops import CompiledOps
 from mpidl.backend.contract.compress import BFLOAT16
 from mpidl.backend.contract.conv import ConvGeometry
-from mpidl.backend.fast_paths import FastPaths
 from mpidl.backend.host_memory import HostPool, PackedWeights, allocate_aligned
 from mpidl.backend.indices import check_ids, check_labels
 from mpidl.backend.signature import Argument, Binder, C
@@ -190,7 +190,7 @@ def _use_one_thread() -> None:
         loaded[0].mpidl_set_threads(1)
 
 
-class NumpyOps(FastPaths):
+class NumpyOps(CompiledOps):
     """CPU backend.
 
     Args:

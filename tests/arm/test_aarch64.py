@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from mpidl import nn
-from mpidl.backend.examples import CASES
-from mpidl.backend.examples.compare import try_kernel
+from mpidl.backend.self_test_inputs import CASES
+from mpidl.backend.self_test_inputs.compare import try_kernel
 from mpidl.backend.signature import C
 from mpidl.backend.table import KERNELS
 from mpidl.train.step import dense_passes

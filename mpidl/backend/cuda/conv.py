@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,10 +14,6 @@ from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.conv import ConvGeometry, ConvOps
 from mpidl.backend.cuda.grouped import Direction, GroupedTiling, tile_grouped
 from mpidl.backend.cuda.stem import pack_stem
-from mpidl.backend.table import KERNELS
-
-if TYPE_CHECKING:
-    from mpidl.backend.cuda.launch import KernelLauncher
 
 ROWS, DEPTH = 128, 64  # rows per tile, bytes of K per pipeline stage; see kernels/cuda/tiles.cuh
 LEAST = 8  # minimum number of pipeline stages per split-K block
@@ -207,14 +203,6 @@ class DeviceConvOps(ConvOps):
         if parts is not None:
             self.column_sums(parts, dw.reshape(-1))
 
-    def maxpool_nd_forward(self, x: Array, out: Array, g: ConvGeometry) -> None:
-        self.launch("max_pool", x, out, None, g.record(len(x)))
-
-    def maxpool_nd_backward(
-        self, dy: Array, x: Array, y: Array, out: Array, g: ConvGeometry
-    ) -> None:
-        self.launch("max_pool_backward", dy, x, y, None, out, g.record(len(x)), 0)
-
     def _tile_grouped(
         self, g: ConvGeometry, direction: Direction, *arrays: Any
     ) -> GroupedTiling | None:
@@ -256,30 +244,3 @@ def _is_packed(g: ConvGeometry, *arrays: Any) -> bool:
 def _matrices(*arrays: Array) -> Iterator[Array]:
     """Reshape the images and weights of a 1x1 convolution to matrices."""
     return (array.reshape(-1, array.shape[-1]) for array in arrays)
-
-
-def _as_3d(g: Any) -> Any:
-    """Convert a `pool_geometry` struct to the `conv_geometry` struct of the same windows."""
-    n, height, width, channels, k, stride, pad = g.item()[:7]
-    windows = (1, k, k), (1, stride, stride), (0, pad, pad)
-    return ConvGeometry((1, height, width), channels, channels, *windows).record(n)
-
-
-def _pool(name: str, launch: KernelLauncher, *args: Any) -> None:
-    """Run one of the table's 2-D max pooling entries with the kernels for one to three axes."""
-    launch.check(name, args)  # most arguments of these kernels are optional
-    named = {
-        argument.name: arg for argument, arg in zip(KERNELS[name].arguments, args, strict=True)
-    }
-    x, out, argmax, g = named.get("x"), named["out"], named.get("place"), _as_3d(named["g"])
-    if "dy" in named:
-        saved = x, named.get("y"), argmax
-        launch("max_pool_backward", named["dy"], *saved, out, g, named.get("relu", 0))
-    else:
-        launch("max_pool", x, out, argmax, g)
-
-
-POOLING: dict[str, Callable[..., None]] = {
-    name: partial(_pool, name)
-    for name in ("maxpool2d_forward", "maxpool2d_backward", "maxpool_forward", "maxpool_backward")
-}

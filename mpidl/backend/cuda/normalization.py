@@ -15,7 +15,7 @@ from mpidl.backend.contract.normalization import (
     GroupNormPass,
     Pair,
 )
-from mpidl.backend.cuda.matmul.strips import count_strips, empty_strips
+from mpidl.backend.cuda.reductions import count_strips, empty_strips
 
 
 @dataclass(frozen=True)

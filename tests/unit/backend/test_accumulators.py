@@ -8,9 +8,9 @@ import pytest
 
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.contract.int8 import MAX_INPUTS, pack_int8
-from mpidl.backend.examples import CASES
-from mpidl.backend.examples.compare import on_device
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs import CASES
+from mpidl.backend.self_test_inputs.compare import on_device
 from mpidl.data.schema.moments import Moments
 from mpidl.data.storage.hdf5 import h5py
 from tests.unit.data.storage.generated import open_in_place

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mpidl.backend.examples.compare import on_device
 from mpidl.backend.kernels import structs
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs.compare import on_device
 from tests.gpu.mock_cupy.harness import HostModule
 
 FEW = settings(

@@ -136,14 +136,14 @@ def test_strips_in_any_order(
     gpu_ops: Any, sizes: tuple[int, int, int], order: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rows shared out over the device, with threads in any order, and a rank without rows."""
-    from mpidl.backend.cuda.matmul import strips
+    from mpidl.backend.cuda import reductions
 
-    monkeypatch.setattr(strips, "SMALLEST", 64)
+    monkeypatch.setattr(reductions, "SMALLEST", 64)
     monkeypatch.setattr(HostModule, "order", order)
-    strips.count_strips.cache_clear()
+    reductions.count_strips.cache_clear()
     case = Case(1, *sizes, relu=True)
     compare(case.run(gpu_ops, np.float32, train=True), case.wanted(train=True), 2e-3)
-    strips.count_strips.cache_clear()
+    reductions.count_strips.cache_clear()
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from mpidl.backend import signature as binder
-from mpidl.backend.examples import CASES
-from mpidl.backend.examples.compare import on_device
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.backend.self_test_inputs import CASES
+from mpidl.backend.self_test_inputs.compare import on_device
 from mpidl.backend.signature import Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError

@@ -8,10 +8,10 @@ import pytest
 from mpidl.backend import kernels
 from mpidl.backend.contract.basic import ACTIVATIONS
 from mpidl.backend.contract.conv import ConvGeometry
-from mpidl.backend.examples import CASES
-from mpidl.backend.examples.compare import on_device
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs import CASES
+from mpidl.backend.self_test_inputs.compare import on_device
 from mpidl.backend.table import KERNELS
 from mpidl.nn import Dense, Model
 from mpidl.nn.model import constant_weights

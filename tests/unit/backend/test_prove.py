@@ -18,7 +18,7 @@ from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.cuda.checks import fast_paths, needs, prove, verdict
 from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
 from mpidl.backend.cuda.checks.verdict import GpuVerdict, TrialResult
-from mpidl.backend.examples import CASES, FREE, operations
+from mpidl.backend.self_test_inputs import CASES, FREE, operations
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
 from mpidl.cli.main import main

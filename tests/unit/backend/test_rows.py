@@ -8,9 +8,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from mpidl.backend.examples.cases import CASES
-from mpidl.backend.examples.compare import on_device
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs.cases import CASES
+from mpidl.backend.self_test_inputs.compare import on_device
 from tests.gpu.mock_cupy.harness import HostModule
 
 KERNELS = (

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mpidl.backend.examples import CASES, FREE, PACKED
-from mpidl.backend.examples.compare import on_device
 from mpidl.backend.kernels import codes, structs
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs import CASES, FREE, PACKED
+from mpidl.backend.self_test_inputs.compare import on_device
 from mpidl.backend.signature import PLAIN as REFERENCE
 from mpidl.backend.table import KERNELS
 from tests.support.models.kernels import has

@@ -7,8 +7,8 @@ pytest.importorskip("torch")
 
 from mpidl.assembly.inputs import Scale
 from mpidl.backend import create_ops
-from mpidl.backend.examples.compare import try_kernel
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs.compare import try_kernel
 from mpidl.backend.table import OPTIM
 from mpidl.backend.tensors import kernels
 from mpidl.backend.tensors.compress import COMPRESSION

@@ -1,9 +1,9 @@
 """Optional GPU fast paths. Each is enabled only if it passes its self-test on the device.
 
 `ops.fast_paths["NAME"]` is True if fast path NAME is enabled. Every fast path needs a fallback, an
-entry in `FAST_PATHS`, and an operation in `mpidl.backend.examples.operations` that the self-test
-runs with and without it. If it has its own kernel families, call `ops._test_kernels` with one of
-them before reading its entry in `ops.fast_paths`.
+entry in `FAST_PATHS`, and an operation in `mpidl.backend.self_test_inputs.operations` that the
+self-test runs with and without it. If it has its own kernel families, call `ops._test_kernels` with
+one of them before reading its entry in `ops.fast_paths`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from mpidl.backend.examples import operations
-from mpidl.backend.examples.operations import Operation
+from mpidl.backend.self_test_inputs import operations
+from mpidl.backend.self_test_inputs.operations import Operation
 from mpidl.backend.table import KERNELS
 
 BASIC_FAMILY = "pointwise"  # every model needs it, and the matmuls are tested with it

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpidl.backend.cuda.checks.fast_paths import BASIC_FAMILY, FAST_PATHS, OPERATIONS, GpuFastPath
-from mpidl.backend.examples import CASES, PACKED
-from mpidl.backend.examples.compare import stores_halves
+from mpidl.backend.self_test_inputs import CASES, PACKED
+from mpidl.backend.self_test_inputs.compare import stores_halves
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
 

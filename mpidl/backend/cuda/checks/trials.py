@@ -24,8 +24,8 @@ import numpy as np
 from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, OPERATIONS
 from mpidl.backend.cuda.checks.needs import GpuTrial, KernelVariant
 from mpidl.backend.cuda.checks.verdict import COMPILING
-from mpidl.backend.examples.compare import Draw, gap, try_kernel
-from mpidl.backend.examples.operations import ExampleInputs, Operation
+from mpidl.backend.self_test_inputs.compare import Draw, gap, try_kernel
+from mpidl.backend.self_test_inputs.operations import ExampleInputs, Operation
 from mpidl.backend.table import KERNELS
 
 MARK = "TRIAL "

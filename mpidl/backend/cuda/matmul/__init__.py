@@ -1,1 +1,1 @@
-"""Matmuls (cuBLASLt, with cuBLAS as the fallback) and reductions on a GPU."""
+"""Matmuls on a GPU: cuBLASLt, with cuBLAS as the fallback."""

@@ -17,7 +17,7 @@ from mpidl.backend import kernels
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.cuda.checks import trials
 from mpidl.backend.cupy_ops import CupyOps
-from mpidl.backend.examples import operations
+from mpidl.backend.self_test_inputs import operations
 from tests.gpu.ptx.memory import counts
 cupy.cuda.set_allocator(None)
 ops = CupyOps()

@@ -4,6 +4,6 @@ A case is a function of a random generator and three sizes. It returns the kerne
 signature order, with floating-point arrays as float64 host arrays.
 """
 
-from mpidl.backend.examples.cases import CASES, FREE, PACKED, Args, Case
+from mpidl.backend.self_test_inputs.cases import CASES, FREE, PACKED, Args, Case
 
 __all__ = ["CASES", "FREE", "PACKED", "Args", "Case"]

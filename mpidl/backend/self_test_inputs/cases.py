@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from mpidl.backend.contract.compress import STEP_LIMIT
 from mpidl.backend.contract.conv import ConvGeometry, PoolGeometry
 from mpidl.backend.contract.int8 import pack_int8
-from mpidl.backend.examples import augment
 from mpidl.backend.kernels import codes, structs
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs import augment
 from mpidl.backend.table import KERNELS
 
 Args = list[Any]

@@ -32,7 +32,7 @@ class _SavedNorm(NamedTuple):
     groups: int
 
 
-class FastPaths(Ops):
+class CompiledOps(Ops):
     """Base class of the CPU backend that routes operations to its C-only kernels.
 
     Attributes:

@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.contract.basic import accumulator
-from mpidl.backend.examples.cases import CASES, PACKED, Args
 from mpidl.backend.plain import PLAIN
+from mpidl.backend.self_test_inputs.cases import CASES, PACKED, Args
 from mpidl.backend.table import KERNELS
 
 WORST = 1e30  # error reported for a NaN or infinite mismatch
