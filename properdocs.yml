@@ -26,17 +26,18 @@ nav:
   - Guide:
       - "1. Install": guide/install.md
       - "2. Tutorial: from login to results": guide/tutorial.md
-      - "3. How a run works": guide/how-it-works.md
-      - "4. Your mpi4py program": guide/mpi4py.md
-      - "5. Your PyTorch script": guide/script.md
-      - "6. Your model": guide/model.md
-      - "7. Your data": guide/data.md
-      - "8. Jobs that survive": guide/jobs.md
-      - "9. GPUs and large models": guide/gpus.md
-      - "10. Using a model": guide/inference.md
-      - "11. When something goes wrong": guide/troubleshooting.md
-      - "12. Security": guide/security.md
-      - "13. Strategies": guide/strategies.md
+      - "3. From a table to predictions": guide/table.md
+      - "4. How a run works": guide/how-it-works.md
+      - "5. Your mpi4py program": guide/mpi4py.md
+      - "6. Your PyTorch script": guide/script.md
+      - "7. Your model": guide/model.md
+      - "8. Your data": guide/data.md
+      - "9. Jobs that survive": guide/jobs.md
+      - "10. GPUs and large models": guide/gpus.md
+      - "11. Using a model": guide/inference.md
+      - "12. When something goes wrong": guide/troubleshooting.md
+      - "13. Security": guide/security.md
+      - "14. Strategies": guide/strategies.md
   - "Reference: general":
       - "Commands": reference/commands.md
       - "Settings": reference/settings.md

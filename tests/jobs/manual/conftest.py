@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.manual.pages import find_block
+from tests.jobs.manual.pages import TABLE_CHAPTER, find_block
 from tests.jobs.manual.slurm import MockSlurm
 from tests.jobs.manual.terminal import Terminal
 
@@ -28,7 +28,7 @@ def slurm(terminal: Terminal) -> Iterator[MockSlurm]:
 
 @pytest.fixture
 def plants(terminal):
-    """Write the dataset and the run.toml of the guide's chapter 7."""
-    page = "docs/guide/data.md"
-    terminal.save("make_data.py", find_block(page, "columns = 2"))
-    terminal.run_pooled(find_block(page, "look plants.csv").text.partition("mpirun")[0])
+    """Leave the folder as the guide's chapter 3 does, including its finished run."""
+    terminal.save("make_data.py", find_block(TABLE_CHAPTER, "columns = 2"))
+    terminal.run_pooled(find_block(TABLE_CHAPTER, "look plants.csv"))
+    terminal.transcript = ""

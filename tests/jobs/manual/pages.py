@@ -32,6 +32,7 @@ PAGES = [
         if path.parent.name == "guide" or path.stem not in FRAGMENT_PAGES
     ),
 ]
+TABLE_CHAPTER = "docs/guide/table.md"  # later chapters use its files: see the fixture `plants`
 MARKER = re.compile(r"<!-- not tested:\s+(\S.*?)\s*-->\s*", re.DOTALL)
 
 

@@ -125,8 +125,8 @@ def net(terminal):
 
 
 def table(terminal):
-    terminal.save("make_data.py", find_block("docs/guide/data.md", "columns = 2"))
-    return run_until_training(terminal, find_block("docs/guide/data.md", "look plants.csv"))
+    terminal.save("make_data.py", find_block("docs/guide/table.md", "columns = 2"))
+    return run_until_training(terminal, find_block("docs/guide/table.md", "look plants.csv"))
 
 
 def photos(terminal):

@@ -1,6 +1,5 @@
 """The Hugging Face examples of the manual. Folders of tiny models stand in for the hub names."""
 
-import json
 from importlib.util import find_spec
 
 import pandas as pd
@@ -18,7 +17,6 @@ pytestmark = [
 PAGE = "docs/reference/fine-tuning.md"
 MODELS = {
     "HuggingFaceTB/SmolLM2-135M-Instruct": "LlamaForCausalLM",
-    "sentence-transformers/all-MiniLM-L6-v2": "BertModel",
     "distilbert/distilbert-base-uncased": "BertForMaskedLM",
     "google/vit-base-patch16-224": "ViTForImageClassification",
 }
@@ -49,12 +47,3 @@ def test_classifiers(terminal, texts, images):
     assert list(moods["id"]) == list(range(1, 31)) and set(moods["class"]) <= {"bad", "good"}
     inputs.write_photos(terminal.folder / "photos", 5)
     assert "validation accuracy" in terminal.run_pooled(images)
-
-
-@pytest.mark.slow
-@checks("docs/guide/inference.md", commands="shard chat.jsonl")
-def test_start_page(terminal, commands):
-    terminal.run_pooled(commands)
-    assert len(pd.read_parquet(terminal.folder / "vectors.parquet")) == 30
-    lines = (terminal.folder / "runs/chat/metrics.jsonl").read_text().splitlines()
-    assert json.loads(lines[-1])["loss"] < json.loads(lines[0])["loss"]

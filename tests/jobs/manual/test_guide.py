@@ -133,7 +133,6 @@ def test_a_larger_batch_raises_the_learning_rate(terminal, command):
 @checks(INFERENCE, predict="--join", load="mpidl.load", export="export runs/plants")
 @checks(INFERENCE, runtime="onnxruntime", serve="mpidl serve", query="curl")
 def test_using_a_model(terminal, predict, load, export, runtime, serve, query):
-    terminal.prepare("train run.toml")
     terminal.run_pooled(predict)
     terminal.run_pooled(export)
     assert "[0 2]" in terminal.python(load, runtime)

@@ -1,4 +1,4 @@
-"""docs/guide/data.md, from an empty directory."""
+"""docs/guide/table.md and docs/guide/data.md, from an empty directory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.jobs.helpers import epochs_done, has_line
 from tests.jobs.manual import inputs
-from tests.jobs.manual.pages import checks, shows
+from tests.jobs.manual.pages import TABLE_CHAPTER, checks, shows
 from tests.paths import ROOT
 from tests.support.manual.own_data import SHARD_PHOTOS
 
@@ -19,8 +19,10 @@ PAGE = "docs/guide/data.md"
 
 
 @pytest.mark.slow
-@shows(PAGE, "12 predictions", "in data/held-out", "[model]")
-@checks(PAGE, data="columns = 2", commands="look plants.csv", shown="with best.h5", more="--like")
+@shows(TABLE_CHAPTER, "12 predictions")
+@shows(PAGE, "in data/held-out", "[model]")
+@checks(TABLE_CHAPTER, data="columns = 2", commands="look plants.csv")
+@checks(PAGE, shown="with best.h5", more="--like")
 def test_table_to_predictions(terminal, data, commands, shown, more):
     folder = terminal.folder
     terminal.save("make_data.py", data)
@@ -37,7 +39,7 @@ def test_table_to_predictions(terminal, data, commands, shown, more):
 
 
 def test_photos_to_predictions(terminal):
-    assert f"`{SHARD_PHOTOS}`" in (ROOT / PAGE).read_text()
+    assert f"`{SHARD_PHOTOS}`" in (ROOT / TABLE_CHAPTER).read_text()
     inputs.write_photos(terminal.folder / "photos", 10)
     inputs.write_photos(terminal.folder / "new", 1, seed=1)
     terminal.run_pooled(SHARD_PHOTOS)

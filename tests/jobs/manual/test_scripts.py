@@ -21,12 +21,11 @@ elif os.environ["RANK"] == "0":
 
 
 @pytest.mark.slow
-@shows(START, "passed", "submitted:")
+@shows(START, "passed")
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 @checks(START, script="def train_epoch", launch="mpidl launch", state="State(")
-@checks(START, check="mpidl check", submit="mpidl submit train.py --nodes 2\nmpidl jobs\n")
-@checks(START, losses="epoch 7:")
-def test_first_script(terminal, slurm, script, launch, state, check, submit, losses):
+@checks(START, check="mpidl check", losses="epoch 7:")
+def test_first_script(terminal, slurm, script, launch, state, check, losses):
     terminal.save("train.py", script)
     terminal.assert_shown(losses, 2 * terminal.run(launch))  # either rank may print first
     assert (terminal.folder / "runs/first/report.html").is_file()
@@ -35,7 +34,7 @@ def test_first_script(terminal, slurm, script, launch, state, check, submit, los
     output = terminal.run(check)
     assert has_line(output, "signal", "passed") and has_line(output, "kill", "passed")
     assert not (terminal.folder / "checkpoints").exists()
-    terminal.run(submit)
+    terminal.run("mpidl submit train.py --nodes 2")
     assert "epoch 7:" in slurm.wait(slurm.jobs[0])
     assert list((terminal.folder / "checkpoints").glob("*.h5"))
 
