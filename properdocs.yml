@@ -74,7 +74,7 @@ nav:
       - "Baselines and the verdict": reference/baselines.md
   - "Reference: data":
       - "Formats": reference/formats.md
-      - "The dataset format": reference/dataset-format.md
+      - "The format of datasets and checkpoints": reference/dataset-format.md
       - "HDF5 layouts": reference/hdf5.md
       - "Grids, coordinates and volumes": reference/grids.md
       - "Large datasets": reference/large-datasets.md
