@@ -137,7 +137,7 @@ setup-tests:
 setup-peers: setup ## install PyTorch, transformers, PEFT, Lightning, Paddle and the trackers for tests
 	@scripts/setup.sh peers
 
-kernel-report: setup ## write the register and shared memory use of CUDA kernels to kernels/README.md
+kernel-report: setup ## print the register and shared memory use of the CUDA kernels
 	@$(PY) scripts/kernel_report.py
 
 soak: setup ## load-test a server for SECONDS=3600, checking for memory and descriptor leaks

@@ -15,6 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from mpidl.sync import STRATEGIES
 from tests.interface.declared import HAS_TORCH, members_of, needs_torch, table
 
 ROOT = Path(__file__).parent.parent
@@ -37,6 +38,13 @@ FIRST = {
     "mpidl.fleet": "init distributed_optimizer DistributedOptimizer",
     "mpidl.nn": "Model Layer Loss",
     "mpidl.optim": "Optimizer",
+}
+# Classes that another page describes. Their entries have only a summary and a link to that page.
+DESCRIBED_IN = {
+    "ParallelConfig": "settings.md#parallel",
+    "Field": "dataset-format.md#a-field",
+    "Manifest": "dataset-format.md#the-manifest",
+    **{kind.__name__: "strategies.md#how-each-strategy-works" for kind in STRATEGIES.values()},
 }
 HEADER = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
 # `fit` and `fleet.init` accept this argument and ignore it, so no program should pass it.
@@ -137,7 +145,10 @@ def entry(package: str, name: str, value: Any) -> Iterator[str]:
         yield code(assignment(package, name) or f"{name} = {literal(value)}")
     elif inspect.isclass(value):
         yield code(signature(f"class {name}", value, returns=False))
-        yield from markdown(value.__doc__, members_of(value))
+        if name in DESCRIBED_IN:
+            yield from summary(value, DESCRIBED_IN[name])
+        else:
+            yield from markdown(value.__doc__, members_of(value))
         if required := sorted(getattr(value, "__abstractmethods__", ())):
             yield wrap(f"**A subclass must write:** {quote(required)}.")
         if bases := [base.__name__ for base in value.__bases__ if is_definition(base)]:
@@ -146,6 +157,15 @@ def entry(package: str, name: str, value: Any) -> Iterator[str]:
     else:
         yield code(signature(name, value))
         yield from markdown(value.__doc__)
+
+
+def summary(cls: type[Any], page: str) -> Iterator[str]:
+    """Yield the first paragraph of a class's docstring, a link, and its attributes' names."""
+    first, _, rest = inspect.cleandoc(cls.__doc__ or "").partition("\n\n")
+    yield wrap(f"{first} See [the reference](../{page}).")
+    documented = re.findall(r"(?m)^    (\w+):", rest.partition("Attributes:")[2])
+    if names := [name for name in documented if name in members_of(cls)]:
+        yield wrap(f"**Attributes:** {quote(names)}.")
 
 
 def members(owner: str, cls: type[Any]) -> Iterator[str]:

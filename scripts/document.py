@@ -12,7 +12,6 @@
 | docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
 | docs/architecture.md | the docstrings of the packages; their order in pyproject.toml |
 | README.md | docs/evidence/tables.md, by scripts/speed_table.py |
-| kernels/README.md | mpidl.backend.table |
 
 The text between two markers of a page is replaced.
 """
@@ -44,7 +43,6 @@ import published
 import speed_table
 from metric_meanings import MEANINGS
 
-from mpidl.backend.table import KERNELS
 from mpidl.base.environment import VARIABLES
 from mpidl.base.registry import Choice, Selection
 from mpidl.cli.command import describe_command
@@ -75,7 +73,6 @@ PAGES = (
     REFERENCE / "api.md",
     ROOT / "docs" / "architecture.md",
     ROOT / "README.md",
-    ROOT / "kernels" / "README.md",
 )
 BLOCK = re.compile(r"(<!-- begin (\w+) -->\n).*?(<!-- end \2 -->)", re.DOTALL)
 Row = tuple[str, str, str]  # key, default, meaning
@@ -136,7 +133,6 @@ def tables() -> dict[str, str]:
         "matrix": strategy_matrix(),
         "conflicts": conflicts(),
         "packages": packages(),
-        "kernels": kernels(),
         "api": api_reference.index(),
         "accuracy": published.summary(),
         "speed": speed_table.summarize(ROOT),
@@ -490,15 +486,6 @@ def packages() -> str:
                 source = ROOT / "mpidl" / name / "__init__.py"
             purpose = (ast.get_docstring(ast.parse(source.read_text())) or "").splitlines()[0]
             lines.append(f"| {title}| `{name}` | {purpose} |")
-    return "\n".join(lines) + "\n"
-
-
-def kernels() -> str:
-    """Return one row for each line of the table of kernels."""
-    lines = ["| kernel | file | backends | arguments |", "| --- | --- | --- | --- |"]
-    for name, kernel in KERNELS.items():
-        backends = ", ".join(kernel.backends)
-        lines.append(f"| {name} | {kernel.family} | {backends} | `{kernel.signature}` |")
     return "\n".join(lines) + "\n"
 
 

@@ -2,7 +2,7 @@
 scripts/kernel_report.py
 
 Needs NVRTC and cuda-bindings, no GPU; nvdisasm (conda-forge: cuda-nvdisasm) to count instructions
-of tensor cores. `make kernel-report` writes the tables into kernels/README.md.
+of tensor cores. `make kernel-report` runs it.
 """
 
 from __future__ import annotations
@@ -11,17 +11,13 @@ import re
 import subprocess
 import tempfile
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from mpidl.backend import kernels
 
-ROOT = Path(__file__).parent.parent
-
 ACCUMULATOR = {"float": "float", "double": "double", "f16": "float", "bf16": "float"}
 COMMON = ("-DCOLS=128", "-DWHOLE=1", "-DHEAD=64")  # constants of kernels on tensor cores
 Compiler = Callable[[str, list[str]], tuple[bytes, str]]
-MARK = "## Registers and shared memory"
 ENTRY = re.compile(
     r"Compiling entry function '(\w+)'.*?(\d+) bytes spill stores, (\d+) bytes spill loads"
     r".*?Used (\d+) registers([^\n]*)",
@@ -147,13 +143,8 @@ def table() -> str:
 
 
 def main() -> None:
-    readme = ROOT / "kernels" / "README.md"
-    before = readme.read_text().split(MARK)[0].rstrip()
-    readme.write_text(
-        f"{before}\n\n{MARK}\n\n"
-        f"float32, as ptxas reports them (`make kernel-report`).\n\n{table()}\n\n"
-        f"On tensor cores, for sm_90 ({' '.join(COMMON)}):\n\n{tensor_table()}\n"
-    )
+    print(f"float32, as ptxas reports them:\n\n{table()}\n")
+    print(f"On tensor cores, for sm_90 ({' '.join(COMMON)}):\n\n{tensor_table()}")
 
 
 if __name__ == "__main__":

@@ -113,11 +113,13 @@ def test_pages_that_the_code_names_exist() -> None:
                 assert_exists(ROOT / name, anchor)
 
 
-def test_the_manual_names_each_benchmark() -> None:
+def test_the_manual_names_each_benchmark_with_a_table() -> None:
     text = "\n".join(page.read_text() for page in ROOT.glob("docs/**/*.md"))
     named = " ".join(re.findall(r'`make bench NAMES="?([\w -]+)', text)).split()
     runner = (ROOT / "scripts/bench/run.sh").read_text()
-    assert set(named) == set(re.findall(r"^ *(?:bench|extra) ([\w-]+) \d", runner, re.MULTILINE))
+    with_table = set(re.findall(r"^ *bench ([\w-]+) \d", runner, re.MULTILINE))
+    extra = set(re.findall(r"^ *extra ([\w-]+) \d", runner, re.MULTILINE))
+    assert set(named) - extra == with_table
 
 
 def test_each_benchmark_file_is_used() -> None:

@@ -1,7 +1,7 @@
 """The kernel table: one entry per kernel, with the same arguments in C, CUDA and NumPy.
 
-`mpidl.backend.signature` defines the syntax and checks every call against it. The backends, their
-tests and kernels/README.md are all derived from this table.
+`mpidl.backend.signature` defines the syntax and checks every call against it. The backends and
+their tests are all derived from this table.
 """
 
 from __future__ import annotations

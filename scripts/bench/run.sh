@@ -111,10 +111,13 @@ fi
 bench sealing 900 python scripts/bench/security/sealing.py
 bench secure-channel 300 mpirun -n 2 python scripts/bench/security/secure_channel.py
 
+# For which models and shapes the conversion to mpidl's kernels pays
 extra families 3600 python scripts/bench/kernels/families.py --memory
 extra families-threads 3600 python scripts/bench/kernels/families.py --threads 2
 extra shapes 600 python scripts/bench/kernels/shapes.py
+# What checkpoints add to a step
 extra checkpoint-costs 600 mpirun -n 2 python scripts/bench/data/checkpoint.py steps memory
+# All-reduces on simulated hosts; staging, beside a copy by each node
 if [[ $wanted == *" staging "* || $wanted == *" network-bound "* ]] &&
     scripts/netns/cluster.sh possible; then
     scripts/netns/cluster.sh up 4 200
@@ -125,11 +128,16 @@ if [[ $wanted == *" staging "* || $wanted == *" network-bound "* ]] &&
     scripts/netns/cluster.sh down
 fi
 extra nodes-latency 600 scripts/bench/collectives/between_nodes.sh latency
+# How well `mpidl plan --split` ranks the meshes
 extra split 900 mpirun -n 4 python scripts/bench/step/split.py
+# The scores of the worked examples, beside PyTorch
 extra examples 7200 python scripts/bench/step/examples.py
 extra libraries 7200 mpirun -n 2 python scripts/bench/libraries.py
+# Which models convert to mpidl's kernels
 extra converted 3600 python scripts/bench/serving/converted.py
+# The speed of int8 models
 extra quantize 1800 python scripts/bench/serving/quantize.py runs/fashion-cnn # after `make train`
+# What batch prediction adds to the forward pass
 extra predict 600 mpirun -n 2 python scripts/bench/serving/predict.py
 for name in "$@"; do
     [[ $started == *" $name "* ]] ||

@@ -31,6 +31,12 @@ NAMES_ONLY = {
     ("mpidl.launch.verify.script", "train"),
     ("mpidl.base.usercode.generators", "torch"),
 }
+# The exceptions in strings. pyproject.toml has the exceptions in import statements.
+NAMED_EXCEPTIONS = {
+    ("mpidl.migrations.model_options_14", "finetune"),  # only names models, as stored settings do
+    ("mpidl.comm.protected", "security"),  # a registry loads the encrypted channel by name
+    ("mpidl.base.usercode.code", "finetune"),  # loads Hugging Face models like a user's module
+}
 
 
 @cache
@@ -77,20 +83,13 @@ def find_named_packages(trees):
     }
 
 
-def read_exceptions():
-    """Return (module, package) for the rows of the architecture page's table of exceptions."""
-    page = (ROOT / "docs/architecture.md").read_text()
-    row = r"^\| `(mpidl\.[\w.]+)` \| `mpidl\.([\w*]+)[\w.]*` \|"
-    return set(re.findall(row, page, re.MULTILINE))
-
-
 def test_a_fixed_module_is_imported_by_a_statement():
     trees = parse_sources().items()
     hidden = {(module, name) for module, tree in trees for name in find_literal_imports(tree)}
     assert hidden == {("mpidl.backend.kernels", "mpidl._kernels")}  # it exists only after a build
 
 
-def test_the_architecture_page_lists_each_exception():
+def test_each_exception_is_declared():
     named = {
         (module, package)
         for module, package in find_named_packages(parse_sources())
@@ -100,7 +99,7 @@ def test_the_architecture_page_lists_each_exception():
     ignored = [line for contract in CONTRACTS[:2] for line in contract["ignore_imports"]]
     pairs = (line.split(" -> ") for line in ignored if not line.startswith("mpidl ->"))
     declared = {(module.rstrip(".*"), target.split(".")[1]) for module, target in pairs}
-    assert named | declared == read_exceptions()
+    assert named - declared == NAMED_EXCEPTIONS
 
 
 @pytest.mark.parametrize(
