@@ -88,7 +88,6 @@ def test_the_round_trip_of_a_fortran_solver(terminal, build, call):
 @pytest.mark.slow
 @pytest.mark.needs("compilers")
 @shows("examples/subgrid/README.md", "New initial conditions")
-@shows("docs/guide/inference.md", "from the fine run")
 @checks("docs/guide/inference.md", call="call net_predict_subdomain")
 def test_a_closure_brings_a_coarse_run_closer_to_the_fine_run(terminal, call):
     pytest.importorskip("xarray")
