@@ -156,7 +156,7 @@ bench: setup-peers data ## run the benchmarks and update docs/evidence (NAMES=".
 	@scripts/bench/run.sh $(NAMES)
 
 docs: setup ## build the manual into build/site; fails on broken links
-	$(VENV)/bin/properdocs build --strict --quiet
+	$(VENV)/bin/properdocs build --strict
 
 lint: style types docs setup-tests ## all static checks, with the tests that are marked static
 	$(PY) -m pytest -q --all -m static $$(grep -rl --include='test_*.py' 'mark\.static' tests)

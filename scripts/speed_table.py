@@ -1,7 +1,6 @@
-"""Condenses the tables of docs/evidence into the README's table of speedups.
+"""Quotes a few rows of the tables in docs/evidence as the README's table of speedups.
 
-Each range covers all rows of its subject, so it includes the losses. scripts/document.py writes the
-result.
+The last row is the worst loss of all tables. scripts/document.py writes the result.
 """
 
 from __future__ import annotations
@@ -15,12 +14,56 @@ Cells = dict[str, str]
 
 
 class Claim(NamedTuple):
-    """A row of the README."""
+    """A row of the README, and the row of a benchmark's table that it quotes."""
 
     work: str
-    anchor: str
     peer: str
-    speedups: list[float]
+    anchor: str
+    table: str
+    row: str  # a regular expression
+    times: tuple[str, str] | None = None  # the columns of the peer and of mpidl
+
+
+CLAIMS = (
+    Claim(
+        "training a surrogate of 3 x 64 units, as `mpidl init` sets it up",
+        "PyTorch",
+        "a-table-with-mpidl-inits-settings",
+        "table-steps",
+        "`mpidl train`, 1 thread",
+    ),
+    Claim(
+        "calling such a network from Fortran, for one cell",
+        "ONNX Runtime",
+        "calls-from-a-solver",
+        "solver-calls",
+        r"tanh .*`gcc -O2` \| 1 \|",
+    ),
+    Claim(
+        "the same for 1,000 cells at once",
+        "ONNX Runtime",
+        "calls-from-a-solver",
+        "solver-calls",
+        r"tanh .*`gcc -O2` \| 1,000 \|",
+    ),
+    Claim(
+        "the default all-reduce of 4 MiB on one node",
+        "Open MPI",
+        "all-reduce-on-one-node",
+        "collectives",
+        "^4,194,304",
+        ("Allreduce", "auto"),
+    ),
+    Claim("training a CNN written in PyTorch", "DDP", "pytorch-modules", "module-step", "^cnn"),
+    Claim(
+        "the worst loss: serving gRPC requests of 256 bytes",
+        "Triton",
+        "beside-triton",
+        "triton",
+        "^256 B, gRPC",
+        ("Triton, CPU ms", "mpidl, CPU ms"),
+    ),
+)
 
 
 def read_tables(page: str) -> dict[str, list[Cells]]:
@@ -40,79 +83,38 @@ def read_number(cell: str) -> float:
     return float(cell.split()[0].replace(",", ""))
 
 
-def select(rows: list[Cells], *columns: str, only: str = "", without: str = "^$") -> list[float]:
-    """Return the numbers of some columns, in the rows whose text fits both regular expressions."""
-    numbers = []
-    for row in rows:
-        text = " | ".join(row.values())
-        if re.search(only, text) and not re.search(without, text):
-            numbers += [read_number(row[column]) for column in columns if row[column]]
-    if not numbers:
-        raise ValueError(f"{PAGE} has no {columns} in rows with {only!r}")
-    return numbers
+def read_cell(rows: list[Cells], column: str, pattern: str) -> float:
+    """Return the number in a column of the only row whose text fits a regular expression."""
+    matching = [row for row in rows if re.search(pattern, " | ".join(row.values()))]
+    if len(matching) != 1:
+        raise ValueError(f"{PAGE} must have one row with {pattern!r}, but has {len(matching)}")
+    return read_number(matching[0][column])
 
 
-def divide(dividends: list[float], divisors: list[float]) -> list[float]:
-    return [a / b for a, b in zip(dividends, divisors, strict=True)]
+def read_speedup(tables: dict[str, list[Cells]], claim: Claim) -> float:
+    """Return a claim's speedup. A table without that column has the times of both sides."""
+    rows = tables[claim.table]
+    if claim.times:
+        theirs, ours = (read_cell(rows, column, claim.row) for column in claim.times)
+        return theirs / ours
+    return read_cell(rows, next(name for name in rows[0] if name.startswith("speedup")), claim.row)
 
 
-def list_model_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
-    modules = tables["module-step"]
-    dense = select(modules, "speedup", "speedup if PyTorch may compile", without="hogwild")
-    sparse = select(modules, "speedup", only="hogwild")
-    sparse += select(tables["sparse"], "speedup (range)", only="hogwild")
-    built_in = select(tables["train-step"], "speedup")
-    small = select(tables["surrogates"], "speedup over PyTorch", only="step.*float32")
-    table = select(tables["table-steps"], "speedup (range)", only="mpidl train")
-    loop = select(tables["plain-loop"], "speedup (range)")
-    exported = select(tables["solver-calls"], "speedup", only="-O2")
-    return [
-        Claim("training a PyTorch module", "pytorch-modules", "DDP", dense),
-        Claim("a built-in model", "built-in-models", "DDP", built_in),
-        Claim("the program above", "the-readmes-loop", "NumPy and mpi4py", loop),
-        Claim("sparse Hogwild!", "sparse-embeddings", "PyTorch", sparse),
-        Claim("a table with `mpidl init`", "a-table-with-mpidl-inits-settings", "PyTorch", table),
-        Claim("small float32 surrogates", "scientists-models", "PyTorch", small),
-        Claim("calling an exported MLP", "calls-from-a-solver", "ONNX Runtime", exported),
-    ]
-
-
-def list_transfer_claims(tables: dict[str, list[Cells]]) -> list[Claim]:
-    auto, ring, mpi = (select(tables["collectives"], way) for way in ("auto", "ring", "Allreduce"))
-    reading = select(tables["plain-reading"], "speedup (range)")
-    reading += select(tables["first-epoch"], "speedup")
-    for row in tables["shards"]:
-        peer = max(select([row], "h5py", "`np.memmap`"))
-        reading += [rate / peer for rate in select([row], "first epoch", "later epochs")]
-    writing = select(tables["writer"], "speedup (range)", only="append|shared=")
-    copying = select(tables["plain-copying"], "speedup (range)")
-    copying += select(tables["plain-commands"], "speedup (range)", only="`shard`")
-    checkpoints = select(tables["checkpoint"], "value", only="speedup over torch")
-    checkpoints += select(tables["plain-state"], "speedup (range)")
-    for column in "stall", "durable after":
-        state, *peers = select(tables["state-commit"], column)
-        checkpoints.append(min(peers) / state)
-    return [
-        Claim("the default all-reduce", "all-reduce-on-one-node", "Open MPI", divide(mpi, auto)),
-        Claim("the ring", "", "Open MPI", divide(mpi, ring)),
-        Claim("reading", "data-loading", "h5py or `np.memmap`", reading),
-        Claim("writing", "writing", "h5py", writing),
-        Claim("sharding and staging", "sharding-and-staging", "h5py, pandas; a copy", copying),
-        Claim("checkpoints", "checkpoints", "PyTorch", checkpoints),
-    ]
-
-
-def format_range(speedups: list[float]) -> str:
-    """Return the extremes with two significant digits."""
-    ends = (f"{speedup:#.2g}".rstrip(".") for speedup in (min(speedups), max(speedups)))
-    return " to ".join(dict.fromkeys(ends))
+def check_worst_loss(tables: dict[str, list[Cells]], stated: float) -> None:
+    """Raise ValueError if a table has a lower speedup than the README's worst loss."""
+    for name, rows in tables.items():
+        for row in rows:
+            cells = [cell for column, cell in row.items() if column.startswith("speedup") and cell]
+            if any(read_number(cell) < round(stated, 1) for cell in cells):
+                raise ValueError(f"the last of CLAIMS must be the worst loss, in {name}: {row}")
 
 
 def summarize(root: Path) -> str:
     """Return the table for the README of the project at `root`."""
     tables = read_tables((root / PAGE).read_text())
+    check_worst_loss(tables, read_speedup(tables, CLAIMS[-1]))
     lines = ["| work | peer | speedup |", "| --- | --- | --- |"]
-    for claim in list_model_claims(tables) + list_transfer_claims(tables):
-        work = f"[{claim.work}]({PAGE}#{claim.anchor})" if claim.anchor else claim.work
-        lines.append(f"| {work} | {claim.peer} | {format_range(claim.speedups)} |")
+    for claim in CLAIMS:
+        speedup = f"{read_speedup(tables, claim):#.2g}".rstrip(".")
+        lines.append(f"| [{claim.work}]({PAGE}#{claim.anchor}) | {claim.peer} | {speedup} |")
     return "\n".join(lines) + "\n"

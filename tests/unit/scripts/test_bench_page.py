@@ -83,14 +83,16 @@ def test_a_busy_machine_is_told_by_the_status(
     assert f"{load_:.2f}" in capsys.readouterr().out
 
 
-def test_a_range_of_the_readme_includes_the_losses(monkeypatch):
+def test_the_readme_quotes_single_rows_and_the_worst_loss(monkeypatch):
     monkeypatch.syspath_prepend(str(BENCH.parent))
     speed_table = load("speed_table", monkeypatch)
     rows = "| a | 1,200 |\n|  | 0.456 (0.1 to 0.5) |\n| b | 13.4 |\n| b |  |"
     page = PAGE.replace("old", f"| work | speedup |\n| --- | --- |\n{rows}").partition("between")[0]
-    table = speed_table.read_tables(page)["loader"]
-    assert speed_table.select(table, "speedup", only="a") == [1200, 0.456]
-    speedups = speed_table.select(table, "speedup", without="1,200")
-    assert speed_table.format_range(speedups) == "0.46 to 13"
-    with pytest.raises(ValueError, match="renamed"):
-        speed_table.select(table, "speedup", only="renamed")
+    tables = speed_table.read_tables(page)
+    assert speed_table.read_cell(tables["loader"], "speedup", r"^a \| 0") == 0.456
+    for pattern in "renamed", "^a":
+        with pytest.raises(ValueError, match="must have one row"):
+            speed_table.read_cell(tables["loader"], "speedup", pattern)
+    speed_table.check_worst_loss(tables, 0.4)
+    with pytest.raises(ValueError, match="worst loss, in loader"):
+        speed_table.check_worst_loss(tables, 0.6)
