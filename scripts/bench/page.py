@@ -3,7 +3,7 @@
     python scripts/bench/page.py runs/bench
 
 `make bench` leaves a file NAME.txt for each benchmark there. Its table takes the place between
-`<!-- begin bench NAME -->` and the end marker, with the machine, the day and the command.
+`<!-- begin bench NAME -->` and the end marker, with the machine, release, day and command.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ import re
 import sys
 from datetime import date
 from pathlib import Path
+
+from mpidl import __version__
 
 PAGES = sorted((Path(__file__).parents[2] / "docs" / "evidence").glob("*.md"))
 VECTORS = {"avx512f": "AVX-512", "avx2": "AVX2", "sve": "SVE", "asimd": "NEON"}  # widest first
@@ -65,14 +67,14 @@ def find_table(name: str, text: str) -> str:
 
 
 def describe_machine() -> str:
-    """Return the processor, its cores and instruction set, and the date."""
+    """Return the processor, its cores and instruction set, the release, and the date."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = [line.partition(": ")[2] for line in lines if line.startswith("model name")]
     cores = len(os.sched_getaffinity(0))
     model = next(iter(models), platform.machine())
     flags = {flag for line in lines for flag in line.split()}
     vectors = next((name for flag, name in VECTORS.items() if flag in flags), platform.machine())
-    return f"{cores} cores of {model} ({vectors}), {date.today()}"
+    return f"{cores} cores of {model} ({vectors}), mpidl {__version__}, {date.today()}"
 
 
 if __name__ == "__main__":
