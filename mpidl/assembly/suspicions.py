@@ -16,8 +16,8 @@ from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.sentinels import NO_DATA, describe_suspect, find_sentinels
-from mpidl.data.sources.axes import SAID
-from mpidl.data.sources.channels import may_lead_with_channels
+from mpidl.data.sources.axes import has_declared_axes
+from mpidl.data.sources.axis_naming import may_lead_with_channels
 from mpidl.data.sources.questions import combine_errors, join_messages
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
@@ -70,7 +70,7 @@ def find_axis_errors(manifest: Manifest, names: Collection[str]) -> Iterator[Dat
     """Yield an error for each of these fields whose unnamed first axis may be its channels."""
     labeled = any(field.role == "label" for field in manifest.fields.values())
     for name, field in manifest.fields.items():
-        is_named = field.axis_names or (manifest.plan or OPEN).array(name).why == SAID
+        is_named = field.axis_names or has_declared_axes((manifest.plan or OPEN).array(name))
         if name in names and not is_named and may_lead_with_channels(field, labeled=labeled):
             repair = "name the axes: mpidl index DATASET --channels-first --out NEW"
             yield DataError(

@@ -13,9 +13,9 @@ from numpy.typing import NDArray
 
 from mpidl.comm.transport import array_module
 from mpidl.data.schema.axes import PAST
-from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRID, FieldGrid
+from mpidl.data.schema.origins import SampleOrigins
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.task.blocks import BlockIndex, ScoredBlock
 from mpidl.task.log_scale import LINEAR_SCALE

@@ -28,8 +28,8 @@ from mpidl.assembly.baselines.timeline import (
 )
 from mpidl.assembly.fields.survey import read_survey
 from mpidl.data.loading.validate import check_values
-from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.origins import SampleOrigins
 from mpidl.data.schema.ranges import Indices, Ranges, list_indices
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.mixture import Mixture

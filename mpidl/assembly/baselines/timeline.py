@@ -23,8 +23,8 @@ from numpy.typing import NDArray
 from mpidl.assembly.baselines.groups import read_sample_groups
 from mpidl.base.durations import DAY, HOUR
 from mpidl.base.log import logger
-from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.data.schema.field import is_cut
+from mpidl.data.schema.origins import GREGORIAN, SampleOrigins
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
 from mpidl.task import Task

@@ -19,11 +19,11 @@ from mpidl.base.files import write_value
 from mpidl.base.files.outages import ignoring_all_but_outages
 from mpidl.base.log import logger
 from mpidl.data.schema.decades import MANY_DECADES, count_decades, is_only_round_off
-from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field, has_overflowed, is_cut
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.moments import Exact
+from mpidl.data.schema.origins import SampleOrigins
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_omission, write_option
 from mpidl.data.schema.ranges import Indices

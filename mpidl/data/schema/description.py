@@ -1,12 +1,18 @@
 """Describes samples by their place in the source files, and fields as slices of arrays.
 
-The samples of the source files are numbered from 0. `SampleBlocks` maps such a source number to a
-file, a group, a row and a time step. A split is a sequence of source numbers.
+A block is a range of rows in one file or HDF5 group. If each row is a trajectory, its time steps
+are the samples. The samples of all blocks are numbered from 0, and a split is a sequence of these
+source numbers. `SampleBlocks` maps a source number back to its block, row and time step.
+
+For example, a.h5 has an array of 2 trajectories with 10 steps each, and b.h5 has 3 more. These two
+blocks have the source numbers 0 to 19 and 20 to 49, so number 34 is step 4 of row 1 of b.h5. If
+the array has the shape (row, step, channel, x), the `FieldSlice` with `sample_axis=0`,
+`time_axis=1` and `order=(1, 0)` reads that sample as `array[1, 4].T`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Annotated, Literal, NamedTuple
 
@@ -16,14 +22,9 @@ from msgspec import Meta
 from numpy.typing import ArrayLike
 
 from mpidl.data.schema.grid import (
-    MAX_COORDINATE,
     AxisNumber,
-    FieldGrid,
     GridAlignment,
-    GridAxis,
-    GridCoordinate,
     Picks,
-    StoredGrids,
 )
 from mpidl.data.schema.packing import StoredPacking
 from mpidl.data.schema.ranges import Indices
@@ -31,9 +32,7 @@ from mpidl.data.schema.sequences import IntSequence, PackedArray, PackedColumn, 
 
 MAX_BLOCKS = 1 << 26
 FEW_BLOCKS = 1 << 20  # up to here, their number is not compared with the size of the dataset
-MAX_BLOCKS_PER_SAMPLE = 1 << 16  # a split lists the blocks of the other splits too
 MAX_PICKED = 1 << 26  # positions along one axis
-GREGORIAN = ("standard", "gregorian", "proleptic_gregorian")  # CF calendars of ordinary dates
 
 
 def block_key(file: int, group: str) -> str:
@@ -205,8 +204,9 @@ class FieldSlice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 
     def stored_axis(self, axis: int) -> int:
         """Return the axis of the HDF5 dataset that becomes this axis of a sample."""
-        remaining = [n for n in range(35) if n not in (self.sample_axis, self.time_axis)]
-        return remaining[self.order[axis] if self.order else axis]
+        place = self.order[axis] if self.order else axis
+        indexed = (self.sample_axis, self.time_axis)  # a sample lacks these axes
+        return [n for n in range(place + len(indexed) + 1) if n not in indexed][place]
 
 
 class SampleTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -238,98 +238,3 @@ class SampleTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             is_text = isinstance(column, PackedArray) and "S" in column.dtype
             if is_text or column.length != self.numbers.length:
                 yield f"field {name!r} must have one number for each sample"
-
-
-class SampleCoordinate(msgspec.Struct, frozen=True):
-    """A coordinate along the samples, such as a level of a stacked index, with CF attributes."""
-
-    values: PackedColumn
-    attributes: dict[Literal["units", "calendar", "standard_name", "long_name"], str] = {}
-
-
-class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where each sample of a dataset comes from, so that predictions can be joined to it.
-
-    Attributes:
-        blocks: The files, as the user named them; the path "" stands for all files together.
-        numbers: The source number of each sample; for a window, of its first step.
-        has_rows: False if each sample is a whole file or group.
-        ids: The id columns.
-        times: The time of each sample, or of its label. A window without a label has one time per
-            step.
-        calendar: The CF calendar, if the times are seconds since 1970.
-        dimensions: The name and length of each axis of a field; "" is an unnamed axis.
-        coordinates: By dimension, if the manifest has no `grids`; see `with_grids`.
-        initial_times: The time of the last step of each window, if the windows have labels.
-        forecast_times: The time for which each forecast is valid, if some differ from `times`.
-        grouped_by: The id or place whose groups the split has kept together, as in `--group`.
-        groups: A number for the group of each sample, if `grouped_by` is set.
-        sample_coordinates: By name. A window has the coordinates of its last input step.
-    """
-
-    blocks: SampleBlocks
-    numbers: IntSequence
-    has_rows: bool = True
-    ids: dict[str, PackedColumn] = {}
-    times: PackedColumn | None = None
-    calendar: str = ""
-    dimensions: dict[str, tuple[tuple[str, int], ...]] = {}
-    coordinates: dict[str, GridCoordinate] = {}
-    initial_times: PackedColumn | None = None
-    forecast_times: PackedColumn | None = None
-    grouped_by: str = ""
-    groups: IntSequence | None = None
-    sample_coordinates: dict[str, SampleCoordinate] = {}
-
-    def __post_init__(self) -> None:
-        count = self.numbers.length
-        if self.blocks.files.length > max(FEW_BLOCKS, count * MAX_BLOCKS_PER_SAMPLE):
-            raise ValueError(
-                f"{self.blocks.files.length:,} blocks are too many for {count} samples"
-            )
-        low, high = self.numbers.extent
-        if not count or low < 0 or high >= self.blocks.starts[-1]:
-            raise ValueError("the samples are outside their files")
-        has_times = self.times is None or self.times.length % count == 0
-        columns = [*self.ids.values(), self.initial_times, self.forecast_times, self.groups]
-        columns += [coordinate.values for coordinate in self.sample_coordinates.values()]
-        if not has_times or any(column and column.length != count for column in columns):
-            raise ValueError("ids and times must have a value for each sample")
-
-    def with_grids(
-        self, grids: StoredGrids, shapes: Mapping[str, tuple[int, ...]]
-    ) -> SampleOrigins:
-        """Return the origins with the axes of the fields `shapes`; earlier fields keep a name."""
-        dimensions = dict(self.dimensions)
-        coordinates: dict[str, GridCoordinate] = {}
-        for field in filter(grids.fields.__contains__, shapes):
-            grid = grids.fields[field]
-            axes = [("", size) for size in shapes[field][: -len(grid.axes)]]
-            for number, axis in enumerate(grid.axes):
-                name = axis.title
-                if coordinate := grid.along(number):
-                    if coordinates.get(name, coordinate).values != coordinate.values:
-                        name = f"{name}_{field}"
-                    coordinates[name] = coordinate
-                axes.append((name, axis.size))
-            dimensions[field] = tuple(axes)
-        coordinates = self.coordinates | coordinates
-        return msgspec.structs.replace(self, dimensions=dimensions, coordinates=coordinates)
-
-    def to_grids(self, windows: Collection[str]) -> dict[str, FieldGrid]:
-        """Return `dimensions` as grids, for a dataset whose manifest has no `grids`.
-
-        Args:
-            windows: The fields whose first axis has the steps of a sliding window.
-        """
-        grids = {}
-        for field, dimensions in self.dimensions.items():
-            axes = tuple(GridAxis(name, size, picked_as=name) for name, size in dimensions)
-            axes = axes[1:] if field in windows else axes
-            coordinates = {}
-            for number, axis in enumerate(axes):
-                coordinate = self.coordinates.get(axis.name)
-                if coordinate and coordinate.values.length == axis.size <= MAX_COORDINATE:
-                    coordinates[axis.name] = msgspec.structs.replace(coordinate, axes=(number,))
-            grids[field] = FieldGrid(axes, coordinates)
-        return grids

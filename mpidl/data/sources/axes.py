@@ -98,7 +98,9 @@ DEGREES: dict[str, Axis] = {
 }
 
 
-SAID = "as you say"  # `ArrayPlan.why` of axes that the user named; stored in plans
+# Datasets and models store these values of `ArrayPlan.why`, so their wording is part of the format.
+SAID = "as you say"  # see `has_declared_axes`
+BY_SIZES = "their sizes"  # see `has_guessed_axes`
 _LETTERS: dict[str, Axis] = {"T": "time", "Z": "channel", "Y": "y", "X": "x"}
 # The variables of a file: name -> (dimension names, attributes)
 Described = Mapping[str, tuple[tuple[str, ...], Mapping[str, Any]]]
@@ -207,6 +209,16 @@ def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
         for entry, axis, known in zip(dimensions, axes, recognized, strict=True)
     )
     return ArrayPlan(tuple(axes), why=why[:1000])
+
+
+def has_declared_axes(plan: ArrayPlan) -> bool:
+    """Return whether the user has named the axes, which outranks all other evidence."""
+    return plan.why == SAID
+
+
+def has_guessed_axes(plan: ArrayPlan) -> bool:
+    """Return whether only the sizes of the axes suggest their names."""
+    return plan.why == BY_SIZES
 
 
 def read_axes(name: str, axes: int, specified: ReadingPlan, where: str) -> ArrayPlan | None:

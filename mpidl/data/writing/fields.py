@@ -21,7 +21,8 @@ from mpidl.data.schema.plan import ArrayPlan, ReadingPlan, Role
 from mpidl.data.schema.sequences import to_utf8
 from mpidl.data.schema.unit_spellings import is_same_unit
 from mpidl.data.sources.axes import Dimension, name_axes
-from mpidl.data.sources.channels import channels_last, may_lead_with_channels
+from mpidl.data.sources.axis_naming import may_lead_with_channels
+from mpidl.data.sources.channels import channels_last
 from mpidl.data.sources.grids.reading import CoordinateVariable, build_field_grid
 from mpidl.data.sources.source import LABEL_NAMES, Source
 from mpidl.data.storage.scales import SAMPLE_AXIS

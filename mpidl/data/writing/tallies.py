@@ -1,4 +1,16 @@
-"""The running statistics of shards, which take up to 400 kB for each field of each shard."""
+"""Merges the running statistics (tallies) of a writer's shards.
+
+A `Stretch` is a run of consecutive samples of one rank: a range of its journal, or a shard. A
+publication adds all pending stretches to the manifest at once, with their joint statistics. It
+needs only the sum of their tallies, so it does not matter which stretch carries a tally.
+
+A tally takes up to 400 kB for each field of each shard, and rank 0 receives all of them. Beyond
+`SEPARATE_SHARDS` tallies, `join_stretches` therefore merges them on the way.
+
+For example, 16 ranks have written one shard each. Rank 0 receives 16 stretches with a tally each.
+With 17 such ranks, it receives 17 stretches: the first has the tally of all samples, and the other
+16 have none.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +45,7 @@ def join_tallies(parts: Sequence[Tallies]) -> Tallies:
 
 
 def join_stretches(first: Sequence[Stretch], second: Sequence[Stretch]) -> list[Stretch]:
-    """Concatenate stretches of one publication. If many have tallies, one takes them all."""
+    """Concatenate stretches of one publication. Merge their tallies if there are many."""
     stretches = [*first, *second]
     tallied = [number for number, stretch in enumerate(stretches) if stretch.tallies]
     if len(tallied) > SEPARATE_SHARDS:

@@ -20,10 +20,10 @@ from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPla
 from mpidl.data.schema.projection import describe_projection
 from mpidl.data.sources.axes import (
     NAMES,
-    SAID,
     Described,
     auxiliary,
     find_dimension,
+    has_declared_axes,
     name_axes,
     read_axes,
     sample_axis,
@@ -162,7 +162,7 @@ def _is_string_array(variable: Any) -> bool:
 def _trained_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], roles: Roles) -> str | None:
     """Return the sample dimension that matches a model's training data, or None if none does."""
     for name, shape in roles.training.features.items():
-        if name not in plans or plans[name].why == SAID or not dataset[name].dims:
+        if name not in plans or has_declared_axes(plans[name]) or not dataset[name].dims:
             continue
         dims, stored = dataset[name].dims, roles.plan.array(name).axes
         # Releases without reading plans took the first dimension unless --dim named another.
@@ -176,7 +176,7 @@ def _trained_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], roles: Role
 
 def _stacked_dimension(dataset: Any, plans: Mapping[str, ArrayPlan]) -> str | None:
     """Return the dimension with a stacked index, unless a time or sample dimension outranks it."""
-    if any(plan.why == SAID for plan in plans.values()):
+    if any(has_declared_axes(plan) for plan in plans.values()):
         return None
     axes = {d: a for n, p in plans.items() for d, a in zip(dataset[n].dims, p.axes, strict=True)}
     stacked: list[str] = [dim for dim in dataset.encoding.get(STACKED, ()) if dim in axes]
@@ -238,7 +238,7 @@ def _note_sample_dimension(
     """Return a note if the sample dimension is a guess, or if time steps could be the samples."""
     for name, plan in plans.items():
         dims = [str(each) for each in dataset[name].dims]
-        if dim not in dims or plan.why == SAID:
+        if dim not in dims or has_declared_axes(plan):
             continue
         axis = plan.axes[dims.index(dim)]
         if axis == "other":

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from mpidl.base.messages import MessageText, Option
 from mpidl.data.schema.categories import ANY_CASE, EXACT_CASE
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, Role, SeriesPlan
-from mpidl.data.sources.axes import SAID
+from mpidl.data.sources.axes import has_declared_axes
 from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.questions import STACKING, or_opener
 from mpidl.data.sources.selection import without_fields
@@ -220,7 +220,7 @@ def check_plan_applies(source: Source, roles: Roles, where: str) -> Source:
     plan = source.plan or OPEN
     counts = {len(array.axes) for array in plan.arrays.values()}
     counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
-    if source.aliases and any(array.why == SAID for array in plan.arrays.values()):
+    if source.aliases and any(has_declared_axes(array) for array in plan.arrays.values()):
         counts |= {count - added for count in counts for added in (1, 2)}  # samples and members
     if specified.axes and len(specified.axes) not in counts:
         actual = (

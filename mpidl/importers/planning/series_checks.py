@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.manifest import NAME, load_manifest
 from mpidl.data.schema.plan import OPEN
-from mpidl.data.sources.axes import SAID
+from mpidl.data.sources.axes import has_declared_axes
 from mpidl.data.sources.layout.places import WindowPlaces
 from mpidl.data.sources.layout.skipped_steps import regular_interval
 from mpidl.data.sources.source import Source, WindowedSeries, read_keys
@@ -98,7 +98,9 @@ def check_snapshots(steps: Source, where: str) -> None:
         return
     blocks = places.blocks
     fewest, most = blocks.rows.extent
-    is_named = any(array.why == SAID or "time" in array.axes for array in plan.arrays.values())
+    is_named = any(
+        has_declared_axes(array) or "time" in array.axes for array in plan.arrays.values()
+    )
     has_snapshots = fewest == most or blocks.group(0).rpartition("/")[2][:1].isdigit()
     if is_named or most == 1 or blocks.rows.length < MIN_SNAPSHOTS or not has_snapshots:
         return

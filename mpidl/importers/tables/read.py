@@ -51,14 +51,9 @@ from mpidl.importers.tables.columns.encoding import (
     spell,
 )
 from mpidl.importers.tables.columns.kinds import is_doubtful_date, is_id
-from mpidl.importers.tables.columns.layout import (
-    Planner,
-    TableLayout,
-    list_unknown,
-    not_a_time,
-    note_column,
-)
+from mpidl.importers.tables.columns.layout import Planner, TableLayout, not_a_time
 from mpidl.importers.tables.columns.names import match_names
+from mpidl.importers.tables.columns.notes import list_unknown, note_column
 from mpidl.importers.tables.columns.profile import TIMES, Profile
 from mpidl.importers.tables.columns.summaries import SUBTOTAL, find_subtotal
 from mpidl.importers.tables.scan import (

@@ -32,8 +32,8 @@ from mpidl.importers.tables.columns.kinds import (
     is_row_index,
     plan_numbers,
 )
-from mpidl.importers.tables.columns.layout import note_column
 from mpidl.importers.tables.columns.names import match_names
+from mpidl.importers.tables.columns.notes import note_column
 from mpidl.importers.tables.columns.profile import Place
 from mpidl.importers.tables.scan import WantedColumn, read_whole, scan_columns, shifted
 from mpidl.importers.tables.source import TableFile

@@ -17,11 +17,11 @@ from mpidl.base.files import reading
 from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
-from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.manifest import STATE, load_manifest
+from mpidl.data.schema.origins import SampleOrigins
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.layout.origins import describe_origins, list_moving_coordinates
 from mpidl.data.sources.source import Source, name_files

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 import mpidl
 from mpidl.assembly.history.ranges import RangeWatch
-from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.grid import FieldGrid
+from mpidl.data.schema.origins import SampleOrigins
 from mpidl.data.sources.layout.places import MovingCoordinate
 from mpidl.errors import (
     BackendError,

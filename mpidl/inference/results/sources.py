@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 
 from mpidl.base.extras import load_extra
 from mpidl.comm import phases
-from mpidl.data.schema.description import GREGORIAN, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.field import Reference, plain_name
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAxis, GridCoordinate
 from mpidl.data.schema.grid_comparison import is_same_step
+from mpidl.data.schema.origins import GREGORIAN, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.projection import GridMapping, read_grid_mapping
 from mpidl.data.schema.ranges import Indices

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.assembly.baselines.scoring import Baseline
 from mpidl.assembly.baselines.timeline import read_label_times
 from mpidl.base.durations import DAY
-from mpidl.data.schema.description import GREGORIAN, SampleOrigins
+from mpidl.data.schema.origins import GREGORIAN, SampleOrigins
 from mpidl.report.chart import Chart, Line, MapAxis, Maps, Pictures
 from mpidl.report.pictures.keeper import KeptRows, View
 from mpidl.task import Task

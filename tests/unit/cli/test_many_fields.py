@@ -6,7 +6,7 @@ import pytest
 
 from mpidl.base.log import WarningText, merge_notes
 from mpidl.base.messages import MessageText, Option, parts_of
-from mpidl.importers.tables.columns.layout import note_column
+from mpidl.importers.tables.columns.notes import note_column
 from tests.support.training.outcome import (
     command,
     in_temporary_folder,  # noqa: F401

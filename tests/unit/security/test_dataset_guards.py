@@ -12,8 +12,9 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data.admission import open_signed
-from mpidl.data.schema.description import SampleBlocks, SampleOrigins
+from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.schema.origins import SampleOrigins
 from mpidl.data.schema.sequences import IntSequence, PackedArray
 from mpidl.data.storage.described.origins_file import load_origins
 from mpidl.errors import DataError, SecurityError

@@ -21,7 +21,7 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import DIRECTIONS, NO_GRID, NO_GRIDS, GridAxis
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, Axis
-from mpidl.data.sources.axes import CELLS, NAMES, SAID
+from mpidl.data.sources.axes import CELLS, NAMES, has_declared_axes
 from mpidl.data.sources.grids.staggering import find_staggered_directions
 
 _Meaning = Axis | Literal["class"]
@@ -72,7 +72,7 @@ def _read_axes(manifest: Manifest, name: str, directions: Mapping[str, str]) -> 
         dimensions[leading:] = grid.axes
     names = [dimension.name.lower() for dimension in dimensions]
     origin = str((field.reference or {}).get(PAST, name))
-    if (manifest.plan or OPEN).array(origin).why == SAID:  # --axes outranks the dimensions
+    if has_declared_axes((manifest.plan or OPEN).array(origin)):  # --axes outranks the dimensions
         return list(map(_NamedAxis, names, stored))
     is_section = False
     for number, word in enumerate(names):

@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.base.extras import load_extra
-from mpidl.data.schema.description import GREGORIAN
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.grid import GridCoordinate
 from mpidl.data.schema.grid_comparison import write_coordinate
+from mpidl.data.schema.origins import GREGORIAN
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.layout.cf_times import calendar_of, to_seconds

@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 from mpidl.base.files.outages import ignoring_all_but_outages
 from mpidl.base.log import logger
 from mpidl.data.schema.axes import MAP_AXES
-from mpidl.data.schema.description import GREGORIAN, SampleBlocks, SampleCoordinate, SampleOrigins
+from mpidl.data.schema.description import SampleBlocks
+from mpidl.data.schema.origins import GREGORIAN, SampleCoordinate, SampleOrigins
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column, to_utf8

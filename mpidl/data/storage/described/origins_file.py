@@ -13,10 +13,10 @@ from mpidl.base.files import check_file_size, read_limited, reading
 from mpidl.base.files.decoding import decode_msgpack
 from mpidl.base.files.outages import ignoring_all_but_outages, retrying
 from mpidl.base.log import logger
-from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field, is_cut
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
 from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.origins import SampleOrigins
 from mpidl.errors import DataError, MpidlError
 from mpidl.migrations.stamps import add_version, check_version
 from mpidl.storage import content_sha256, unseal_bytes, write_sealed

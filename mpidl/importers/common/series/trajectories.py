@@ -15,7 +15,7 @@ from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence
-from mpidl.data.sources.axes import SAID
+from mpidl.data.sources.axes import has_declared_axes
 from mpidl.data.sources.layout.dates import has_time_variable
 from mpidl.data.sources.questions import or_opener
 from mpidl.data.sources.source import Source, read_values
@@ -108,7 +108,7 @@ def _count_steps(
                 ),
             )
     for name, field in source.fields.items():
-        is_named = field.axis_names or (source.plan or OPEN).array(name).why == SAID
+        is_named = field.axis_names or has_declared_axes((source.plan or OPEN).array(name))
         if not is_named and field.role != "other" and expected[0] in field.shape:
             raise DataError(
                 f"the axes of {name!r} {field.shape} have no names, and one may be time",

@@ -1,48 +1,58 @@
-"""Decides the type and role of each table column, and the field that it belongs to."""
+"""Decides the type and role of each table column, and the field that it belongs to.
+
+Labels are decided first, because any other column may be a feature. A column whose cells matter
+passes four stages, each of which needs the result of the previous one:
+
+1. Its use as a time or as a key may imply a kind, which then counts as specified.
+2. `kinds.decide` infers the kind from the cells, or checks the specified kind against them.
+3. A kind that was only inferred is revised with what the cells cannot show, such as `--series`.
+4. A column that has ended as numbers gets its precision and its unit.
+
+For example, take the header `id,month,soil,label` and rows such as `7,202401,clay,1`. In stage 2,
+`month` becomes a date, and stage 3 makes it a number, because the table is no time series. The
+field "features" gets `month` and one column for each soil, "label" gets the classes, and `id`
+identifies the samples. With `--read month=time`, the date stays, and is no feature.
+"""
 
 from __future__ import annotations
 
-import math
-import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 from msgspec import structs
 
-from mpidl.base.log import WarningText
 from mpidl.base.messages import MessageText, Option, Phrase
-from mpidl.data.schema.categories import match_spelling
-from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.plan import PRECISION, ColumnPlan, Role
-from mpidl.data.schema.plan_options import SCALED, write_option
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.questions import IMPUTE, collect_error, combine_errors, suggest_option
 from mpidl.data.sources.source import Roles
 from mpidl.errors import DataError, Reason, with_reason
 from mpidl.importers.tables.columns.choice import ColumnRoles
 from mpidl.importers.tables.columns.encoding import Fields, check_labels, make_slots
 from mpidl.importers.tables.columns.kinds import (
-    FEW,
     MAX_ONE_HOT,
     Column,
     DecimalMarks,
     class_spellings,
     decide,
     gaps_of,
-    is_dated,
     is_id,
-    may_be_days,
     why_measured,
 )
-from mpidl.importers.tables.columns.profile import COMMA, Profile
+from mpidl.importers.tables.columns.notes import (
+    explain_column,
+    note_column,
+    should_keep,
+    why_not_kept,
+)
+from mpidl.importers.tables.columns.profile import Profile
 from mpidl.importers.tables.source import cell_error
 
-BAD_FLAG = -9.99e-29  # Sea-Bird's instruments write it for a missing value
 MIN_NAMES = 4  # different strings in a line that is reported as a header, not cell by cell
 FEATURES = ("number", "word", "class")  # kinds that features can have
 _MONTHS = "%Y%m"  # numbers such as 202401 are dates only in a time series
 _IMPUTE = MessageText(Phrase("shard", "shard"), " with ", IMPUTE)
-_OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
 
 class TableLayout(NamedTuple):
@@ -181,7 +191,18 @@ class Planner(NamedTuple):
                 plans[name] = self._decide(name, arrays)
         return plans
 
-    def _decide(self, name: str, arrays: Sequence[str] = ()) -> ColumnPlan:
+    def _decide(self, name: str, arrays: Sequence[str]) -> ColumnPlan:
+        """Return the plan of a column, in the stages that the module's docstring lists."""
+        if plan := self._plan_without_cells(name, arrays):
+            return plan
+        specified = self._add_implied_kind(name)
+        plan = self._infer_from_cells(name, specified)
+        if specified.kind is None:
+            plan = self._revise_guess(name, plan)
+        return self._add_precision_and_unit(name, plan)
+
+    def _plan_without_cells(self, name: str, arrays: Sequence[str]) -> ColumnPlan | None:
+        """Return the plan of a column whose cells do not matter, or else None."""
         specified = self.choice.of(name)
         if name in arrays:
             return ColumnPlan(specified.kind or "number", why="it holds lists")
@@ -190,20 +211,33 @@ class Planner(NamedTuple):
             return ColumnPlan(specified.kind or "drop", why=why)
         if name in self.counters:
             return ColumnPlan("drop", why="it numbers the rows")
+        if name in self.choice.learned and not self.profiles[name].cells and self.roles.missing:
+            kind = specified.kind or "number"
+            return structs.replace(specified, kind=kind, why="it has no values")
+        return None
+
+    def _add_implied_kind(self, name: str) -> ColumnPlan:
+        """Return the specified plan, with the kind that the use as a time or a key implies."""
+        specified = self.choice.of(name)
+        profile = self.profiles[name]
+        if self._is_time(name) and profile.stamps and profile.plain == profile.cells:
+            specified = structs.replace(specified, kind=specified.kind or "date")
+        series = self.roles.plan.series
+        is_key = name == self.roles.split_by or (series is not None and name in series.by)
+        is_used = name in self.choice.features or name in self.choice.labels
+        if is_key and not is_used and is_id(name, specified):
+            return structs.replace(specified, kind="id")  # even if it has fractions
+        return specified
+
+    def _is_time(self, name: str) -> bool:
+        series = self.roles.plan.series
+        return series is not None and name in series.order
+
+    def _infer_from_cells(self, name: str, specified: ColumnPlan) -> ColumnPlan:
+        """Return the result of `decide`. An ambiguous column is dropped if nothing needs it."""
         named = name in self.choice.features
         is_label = name in self.choice.labels
         profile = self.profiles[name]
-        if name in self.choice.learned and not profile.cells and self.roles.missing:
-            return structs.replace(
-                specified, kind=specified.kind or "number", why="it has no values"
-            )
-        series = self.roles.plan.series
-        is_time = series is not None and name in series.order
-        if is_time and profile.stamps and profile.plain == profile.cells:
-            specified = structs.replace(specified, kind=specified.kind or "date")
-        is_key = name == self.roles.split_by or (series is not None and name in series.by)
-        if is_key and not (named or is_label) and is_id(name, specified):
-            specified = structs.replace(specified, kind="id")  # even if it has fractions
         if self.roles.keeps_bad_cells and specified.kind == "number" and not specified.words:
             profile = _without_words(profile)
         imputes = self.roles.missing and not self.roles.defers_gaps
@@ -215,19 +249,32 @@ class Planner(NamedTuple):
             if not is_unused or is_label or name in self.choice.series:
                 raise
             plan = ColumnPlan("drop", why="it is not needed, and its type is ambiguous")
-        if is_time and plan.kind != "date" and profile.words:  # strings do not sort by time
-            raise not_a_time(profile.first["word"], name, self.where)
-        is_guess = is_label and plan.kind == "class" and not (specified.kind or plan.words)
-        if is_guess and (why := why_measured(name, profile, in_series=series is not None)):
-            plan = structs.replace(plan, kind="number", why=why)
-        if plan.form == _MONTHS and profile.plain and not specified.kind and series is None:
-            plan = structs.replace(plan, kind="number", form=None, why="all cells are numbers")
+        if self._is_time(name) and plan.kind != "date" and profile.words:
+            raise not_a_time(profile.first["word"], name, self.where)  # strings do not sort by time
+        return plan
+
+    def _revise_guess(self, name: str, plan: ColumnPlan) -> ColumnPlan:
+        """Turn guessed classes and months into numbers, unless their use in the table fits."""
+        profile = self.profiles[name]
+        in_series = self.roles.plan.series is not None
+        has_indices = name in self.choice.labels and plan.kind == "class" and not plan.words
+        if has_indices and (why := why_measured(name, profile, in_series=in_series)):
+            return structs.replace(plan, kind="number", why=why)
+        if plan.form == _MONTHS and profile.plain and not in_series:
+            return structs.replace(plan, kind="number", form=None, why="all cells are numbers")
+        return plan
+
+    def _add_precision_and_unit(self, name: str, plan: ColumnPlan) -> ColumnPlan:
+        """Give a column of numbers float64 if it needs that, and the unit that the file states."""
+        if plan.kind != "number":
+            return plan
+        specified = self.choice.of(name)
         # New data are rounded like the training data, whose plan gives a reason.
         is_new = not (specified.why or self.choice.learned)
         is_double = specified.double or PRECISION in self.roles.known.get(name, {})
-        if plan.kind == "number" and (is_double or (is_new and profile.is_narrow)):
+        if is_double or (is_new and self.profiles[name].is_narrow):
             plan = structs.replace(plan, double=True)
-        unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
+        unit = plan.unit or self.units.get(name)
         return structs.replace(plan, unit=unit) if unit else plan
 
     def _features(
@@ -322,8 +369,8 @@ class Planner(NamedTuple):
         kept = {
             name: "float64" if name in doubles else _choose_dtype(profile)
             for name, profile in self.profiles.items()
-            if name not in used and self._should_keep(name, columns[name])
-            if not self._why_not_kept(name, columns[name])
+            if name not in used and should_keep(self.choice.of(name), columns[name])
+            if not why_not_kept(name, columns[name], profile)
         }
         fields = Fields(
             slots, lists, labels, np.dtype(dtype) if real else None, number, kept, binary
@@ -336,73 +383,12 @@ class Planner(NamedTuple):
         }
         dates = [name for name in self.profiles if columns[name].kind == "date"]
         dates = [] if self.roles.plan.series is None else dates
-        texts = {name: self._note(name, planned[name]) for name in self.profiles}
+        texts = {
+            name: explain_column(name, planned[name], profile, self.choice, self.roles)
+            for name, profile in self.profiles.items()
+        }
         notes = tuple(note_column(name, text) for name, text in texts.items() if text)
         return TableLayout(planned, fields, next(iter(ids), None), tuple(dates), arrays, notes)
-
-    def _should_keep(self, name: str, plan: ColumnPlan) -> bool:
-        return bool(self.choice.of(name).kept) and plan.kind == "number"
-
-    def _why_not_kept(self, name: str, plan: ColumnPlan) -> str:
-        """Return why a numeric column cannot be a field of its own, or ""."""
-        profile = self.profiles[name]
-        if name in ("features", "label", "id") or not plain_name(name):
-            return "a field cannot have this name; to keep it, use --rename"
-        if gaps_of(profile, plan):
-            return f"{profile.first['gap'][0]} has no value; to keep it, fill the gaps"
-        if profile.low == -np.inf or profile.high == np.inf:
-            return "it has infinite values"
-        return ""
-
-    def _note(self, name: str, plan: ColumnPlan) -> str:
-        """Return a note that explains a non-obvious decision about a column, or ""."""
-        profile, known = self.profiles[name], self.choice.of(name)
-        if name in self.choice.learned:
-            new = list_unknown(profile, plan) if self.roles.missing else []
-            if not new:
-                return ""
-            return WarningText(f"unknown categories, such as {new[0]!r}, count as missing values")
-        if plan.kept:
-            note = "kept as a field that is no input; to drop it, use --read NAME=drop"
-            return "" if self.choice.learned else note
-        if plan.role == "other" and self._should_keep(name, plan):
-            return f"ignored, as {self._why_not_kept(name, plan)}"
-        if plan.role == "other" and not (known.kind or known.role or self.choice.features):
-            if name == self.roles.split_by:
-                return "not an input, as it decides the split"
-            word = _feature_word(profile)
-            more = f"; to train on it, add --read NAME={word}" if word else ""
-            more += " and --missing mean" if more and profile.missing else ""
-            return f"ignored, as {plan.why}{more}"
-        if plan.kind == "word" and plan.role == "feature":
-            more = ""
-            if spelled := sorted(profile.gaps.keys() & plan.words):
-                more = f"; {spelled[0]!r} is one of them"
-                more += f" (--missing-value NAME={spelled[0]}: a missing value)"
-            if gaps := sorted(class_spellings(profile).difference(plan.words)):
-                more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
-            if len(plan.words) == 1 and not profile.missing:
-                more += "; it is constant, so --read NAME=drop loses nothing"
-            amount = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
-            return f"{amount}, one-hot encoded{more}"
-        is_guess = plan.role == "label" and known.kind is None
-        most = FEW if self.roles.plan.series is None else 2
-        if is_guess and plan.kind == "class" and not plan.words:
-            count, classes = len(profile.values), int(profile.extent[1]) + 1
-            if count > most or 2 * count < classes:
-                rows = f", of which {count:,} occur" if count < classes else ""
-                return f"{classes:,} classes{rows}; if these are measurements, add --real-labels"
-        amounts = is_guess and plan.kind == "number"
-        if amounts and profile.whole and profile.plain:
-            return f"a continuous target, as {plan.why}; for classes add --read NAME=class"
-        return _numbers_note(name, plan, profile, told=known.kind is not None)
-
-
-def list_unknown(profile: Profile, plan: ColumnPlan) -> list[str]:
-    """Return the strings of a one-hot column that are none of its categories."""
-    if plan.kind != "word" or not plan.words:
-        return []
-    return sorted({*map(match_spelling(plan.words, plan.form), profile.strings)} - {*plan.words})
 
 
 def _without_words(profile: Profile) -> Profile:
@@ -417,53 +403,6 @@ def not_a_time(cell: tuple[str, str], name: str, where: str) -> DataError:
     example = write_option("--time-format", name, "%d.%m.%Y %H:%M")
     remedy = f"correct that cell, or specify the column's format, as in {example}"
     return cell_error(cell, name, where, "which is not a valid date or time", remedy)
-
-
-def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) -> str:
-    """Return a note on a numeric column, or ""; `told` means that the user set its type."""
-    if plan.form == COMMA:
-        return "numbers have decimal commas: 1,5 is 1.5"
-    if plan.kind == "number" and (plan.form or plan.unit) and "written" in profile.first:
-        other = "" if told else _other_reading(plan, profile)
-        return f"numbers are written as {profile.first['written'][1]!r}{other}"
-    if plan.kind == "number" and not told and profile.stamps and profile.plain and is_dated(name):
-        return "read as numbers; if they are months (202401 is January), add --read NAME=date"
-    if plan.kind == "number" and not told and may_be_days(name, profile):
-        return (
-            "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
-        )
-    is_flagged = math.isclose(profile.low, BAD_FLAG, rel_tol=1e-6)
-    mark = profile.sentinel or ((BAD_FLAG, False) if is_flagged else None)
-    if mark and plan.kind == "number" and not plan.missing and not told:
-        return (
-            f"{mark[0]:g} is far from all other numbers; if it means a missing value, add "
-            f"--missing-value NAME={mark[0]:g} --missing mean"
-        )
-    return ""
-
-
-def _other_reading(plan: ColumnPlan, profile: Profile) -> str:
-    """Return the end of a note on numbers with letters, which names their other reading."""
-    if plan.unit == SCALED:
-        return ", and the letter is a multiplier"
-    if not (plan.unit or "").isalpha() or len(profile.strings) > MAX_ONE_HOT:
-        return ""
-    return ", and the unit is dropped; if they are categories, add --read NAME=word"
-
-
-def _feature_word(profile: Profile) -> str:
-    """Return the --read keyword that would make a column a feature, or ""."""
-    if not profile.cells or profile.dates == profile.cells:
-        return ""
-    if profile.plain + profile.written == profile.cells:
-        return "number"
-    return "word" if len(profile.strings) <= MAX_ONE_HOT else ""
-
-
-def note_column(name: str, text: str) -> str:
-    """Prefix a note with its column's name, which also replaces the placeholder NAME."""
-    note = f"column {name!r}: " + _OPTION.sub(lambda m: write_option(m[1], name, m[2]), text)
-    return WarningText(note) if isinstance(text, WarningText) else note
 
 
 def _choose_dtype(profile: Profile) -> str:
