@@ -31,8 +31,9 @@ from mpidl.models.pretrained.processor import find_tokenizer
 from mpidl.models.weights.safetensors import PYTHON_STATE, SUFFIX, open_tensors, reject_problems
 from mpidl.models.weights.state_dicts import (
     COUNTER,
+    PickledWeights,
     match_state_names,
-    read_saved_arguments,
+    read_pickled_weights,
     read_state_dict,
 )
 from mpidl.nn import Model
@@ -94,8 +95,10 @@ def _construct(source: ModelSource, options: ModelOptions, config: ModelConfig) 
                 saved = decode_state(base64.b64decode(encoded, validate=True), config.name)
     arguments = asdict(config.options)
     unset = arguments.keys() - {given.partition("=")[0].strip() for given in options.model_arg}
-    if weights is not None and (first := list_shards(weights)[0]).suffix != SUFFIX:
-        recorded = read_saved_arguments(first)  # `locate_model` has checked the user's consent
+    first = None
+    if weights is not None and (path := list_shards(weights)[0]).suffix != SUFFIX:
+        first = read_pickled_weights(path)  # `locate_model` has checked the user's consent
+        recorded = first.arguments
         arguments |= {name: recorded[name] for name in unset & recorded.keys()}
     with PROCESSORS.seeded(saved.seed if saved else 0, exact=True):
         module = config.chosen.plain_module(arguments)
@@ -105,17 +108,19 @@ def _construct(source: ModelSource, options: ModelOptions, config: ModelConfig) 
     if saved is not None:
         stored = set(map(id, module.state_dict(keep_vars=True).values()))
         Attributes(module, stored, PROCESSORS.kind).restore(saved.changes, stored)
+    if first is not None:
+        first.compare(module, unset)
     if weights is not None:
-        _load_state(module, weights, unset)
+        _load_state(module, weights, first)
     return module
 
 
-def _load_state(module: Any, weights: Path, defaults: Collection[str]) -> None:
+def _load_state(module: Any, weights: Path, first: PickledWeights | None) -> None:
     """Load a `state_dict` one tensor at a time. A tied tensor may be stored under one name."""
     state, aliases = module.state_dict(keep_vars=True), find_aliases(module)
     loaded: set[str] = set()
     others = {}
-    for name, tensor in _read_tensors(weights, module, state.keys(), defaults):
+    for name, tensor in _read_tensors(weights, state.keys(), first):
         target = state[name] if name in aliases and not name.endswith("_extra_state") else None
         if target is not None and not is_lazy(target) and target.shape == tensor.shape:
             target.detach().copy_(tensor)
@@ -134,12 +139,16 @@ def _load_state(module: Any, weights: Path, defaults: Collection[str]) -> None:
 
 
 def _read_tensors(
-    weights: Path, module: object, wanted: Collection[str], defaults: Collection[str]
+    weights: Path, wanted: Collection[str], first: PickledWeights | None
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the tensors of a file, under the `wanted` names if only a prefix differs."""
+    """Yield the tensors of a file, under the `wanted` names if only a prefix differs.
+
+    Args:
+        first: The first shard, if it is pickled and so has been read already.
+    """
     for path in list_shards(weights):
         if path.suffix != SUFFIX:  # `locate_model` has checked the user's consent
-            state = read_state_dict(path, module, defaults)
+            state = first.state if first and first.path == path else read_state_dict(path)
             for name, new in match_state_names(state, wanted).items():
                 yield new, state.pop(name)
             continue

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from mpidl.base.extras import load_extra
 from mpidl.base.files import write_value
@@ -52,27 +52,52 @@ def require_pickle_consent(path: Path | str, *, allow_pickle: bool) -> None:
         raise SecurityError(what, file=path, setting=ALLOW_PICKLE, remedy=remedy)
 
 
-def read_state_dict(
-    path: Path, module: object = None, defaults: Collection[str] | None = None
-) -> dict[str, Tensor]:
-    """Read a state dict with PyTorch's restricted unpickler. The caller checks the consent.
+class PickledWeights(NamedTuple):
+    """The state dict of a pickled file, and the hyperparameters of a Lightning checkpoint."""
 
-    Args:
-        module: Is compared with the hyperparameters of a Lightning checkpoint.
-        defaults: For inference, the arguments of that module which the user has not set.
+    path: Path
+    state: dict[str, Tensor]
+    hyperparameters: Mapping[str, object]
+
+    @property
+    def arguments(self) -> dict[str, object]:
+        """Return the hyperparameters that are plain values."""
+        return {name: value for name, value in self.hyperparameters.items() if _is_plain(value)}
+
+    def compare(self, module: object, defaults: Collection[str] | None = None) -> None:
+        """Report the hyperparameters that have another value in a module.
+
+        Args:
+            defaults: For inference, the arguments of that module which the user has not set.
+
+        Raises:
+            ConfigError: The file has another value for one of `defaults`.
+        """
+        if changed := _list_changed_arguments(self.hyperparameters, module):
+            _report_changed_arguments(self.path, changed, defaults)
+
+
+def read_state_dict(path: Path, module: object = None) -> dict[str, Tensor]:
+    """Return the state dict of `read_pickled_weights`, and compare its hyperparameters."""
+    weights = read_pickled_weights(path)
+    weights.compare(module)
+    return weights.state
+
+
+def read_pickled_weights(path: Path) -> PickledWeights:
+    """Read a file with PyTorch's restricted unpickler. The caller checks the consent.
 
     Raises:
-        ConfigError: The file cannot be read, has no single state dict, or has another value for
-            one of `defaults`.
+        ConfigError: The file cannot be read, or has no single state dict.
     """
     torch = load_extra("torch", "reading pickled weights")
     try:
         with decrypted_path(path) as plain:
             content = torch.load(plain, map_location="cpu", weights_only=True)
         state = _choose_state_dict(content, path)
-        if changed := _list_changed_arguments(content.get("hyper_parameters"), module):
-            _report_changed_arguments(path, changed, defaults)
-        return {str(name): torch.as_tensor(value) for name, value in state.items()}
+        tensors = {str(name): torch.as_tensor(value) for name, value in state.items()}
+        saved = content.get("hyper_parameters")
+        return PickledWeights(path, tensors, saved if isinstance(saved, Mapping) else {})
     except (MpidlError, MemoryError):
         raise
     except Exception as error:  # an unpickler may raise anything
@@ -83,18 +108,6 @@ def read_state_dict(
             remedy = f"if you trust its author, {_RESAVE}"
         what = f"cannot load the pickled weights: {cause}"
         raise ConfigError(what, file=path, remedy=remedy) from error
-
-
-def read_saved_arguments(path: Path) -> dict[str, object]:
-    """Return the hyperparameters of a Lightning checkpoint that are plain values.
-
-    The caller checks the consent. `read_state_dict` reports a file that cannot be read.
-    """
-    torch = load_extra("torch", "reading pickled weights")
-    with suppress(Exception), decrypted_path(path) as plain:  # an unpickler may raise anything
-        saved = torch.load(plain, map_location="meta", weights_only=True)["hyper_parameters"]
-        return {name: value for name, value in saved.items() if _is_plain(value)}
-    return {}
 
 
 def _is_plain(value: object) -> bool:
@@ -116,9 +129,9 @@ def _report_changed_arguments(
         raise ConfigError(what, file=path, option="--model-arg", remedy=remedy)
 
 
-def _list_changed_arguments(saved: object, module: object) -> list[str]:
+def _list_changed_arguments(saved: Mapping[str, object], module: object) -> list[str]:
     """Return KEY=VALUE for each saved hyperparameter that has another value in the module."""
-    if module is None or not isinstance(saved, Mapping):
+    if module is None or not saved:
         return []
     attributes = vars(module)
     current = {name: value for name, value in attributes.items() if type(value) in _SCALARS}
