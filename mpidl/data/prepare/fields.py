@@ -35,7 +35,7 @@ from mpidl.data.schema.field import (
     is_one_hot,
     plain_name,
 )
-from mpidl.data.schema.missing import are_marks, stand_ins
+from mpidl.data.schema.missing import advise_on_infinity, are_marks, stand_ins
 from mpidl.data.schema.moments import Moments, find_unmarked_range, statistics_of
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
@@ -474,7 +474,9 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
         _report_empty(name, field, elements)
     extent = _find_extent(moments)
     if not np.isfinite(extent).all():
-        raise DataError(f"{name!r} holds infinities", column=name, remedy="repair these values")
+        advice = advise_on_infinity(name, "inf" if extent[1] == math.inf else "-inf")
+        remedy = f"repair these values; {advice}"
+        raise DataError(f"{name!r} holds infinities", column=name, remedy=remedy)
     statistics = statistics_of(moments, field.shape)
     field = msgspec.structs.replace(field, statistics=statistics, extent=extent)
     if tallies[0].levels is not None:

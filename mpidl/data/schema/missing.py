@@ -16,6 +16,7 @@ from mpidl.data.schema.axes import is_plane
 from mpidl.data.schema.field import Field, Gaps, Statistics
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.packing import MASKING_ATTRIBUTES, Fill, Marks, find_fill
+from mpidl.data.schema.plan_options import write_option
 from mpidl.errors import DataError
 
 # Sentinel values that programs commonly write for missing data without declaring them
@@ -154,12 +155,19 @@ class MissingValues:
             else "training treats them as data"
         )
         ending = "" if self.good else "; all samples are affected, so there are no statistics"
+        remedy = MessageText("index them with ", Option("--missing", "mean"))
         return MessageText(
             f"{name!r} has {counts} in {self.samples:,} samples, which are not in "
-            f"its statistics: {refused}; index them with ",
-            Option("--missing", "mean"),
+            f"its statistics: {refused}; ",
+            advise_on_infinity(name, "inf") if self.infinite else remedy,
             f", or exclude these samples{ending}",
         )
+
+
+def advise_on_infinity(name: str, value: str) -> str:
+    """Return the remedy for an infinite value, which only `mpidl shard` can take for missing."""
+    option = write_option("--missing-value", name, value)
+    return f"if {value} means a missing value, shard the data with {option} --missing mean"
 
 
 def are_all_finite(array: np.ndarray, *, allows_nan: bool = False) -> bool:

@@ -19,6 +19,7 @@ from mpidl.comm.context import Context, together
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.schema.missing import advise_on_infinity
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
@@ -437,7 +438,8 @@ def _describe_places(
             if np.isinf(value) or (is_gap and not table.roles.missing):
                 cell = table.file.whole().place(row), str(column(name)[row])
                 what = "which is a missing value" if is_gap else "which is no finite float32 number"
-                error = cell_error(cell, name, table.where, what, "correct that cell")
+                advice = "" if is_gap else f"; {advise_on_infinity(name, cell[1].strip())}"
+                error = cell_error(cell, name, table.where, what, f"correct that cell{advice}")
                 if is_code and value == UNKNOWN:
                     error = _unknown_category(cell, name, layout.columns[name].words, table.where)
                 return error.replace(column=field)  # as for other sources

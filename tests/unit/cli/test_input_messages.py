@@ -1,6 +1,8 @@
 """Commands use and name what their input files record: cells, sheets and hyperparameters."""
 
+import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import h5py
 import numpy as np
@@ -24,6 +26,32 @@ def test_an_infinite_cell_is_located(capsys, cell, options):
     assert main(f"shard table.csv --label c {options} --out data".split())
     error = capsys.readouterr().err
     assert "line 8 " in error and "column 'b'" in error
+    command(f"shard table.csv --label c {options} {find_imputation(error)} --out data")
+
+
+def find_imputation(error):
+    return re.search(r"--missing-value \S+ --missing mean", error)[0]
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("line", ["shard", "index", "index --missing mean"])
+def test_an_infinity_in_an_array_can_be_imputed_as_advised(capsys, line):
+    x = np.arange(60.0).reshape(20, 3)
+    x[5, 1] = np.inf
+    with h5py.File("a.h5", "w") as file:
+        file["x"], file["label"] = x, np.arange(20) % 2
+    main(f"{line} a.h5 --out first".split())
+    command(f"shard a.h5 {find_imputation(capsys.readouterr().err)} --out data")
+
+
+def test_the_bad_flag_of_an_instrument_must_be_declared(capsys):
+    rows = [f"{-9.99e-29 if row == 6 else 30 + row / 7},{row % 2}" for row in range(20)]
+    Path("table.csv").write_text("\n".join(["salinity,label", *rows]))
+    assert main(["shard", "table.csv", "--out", "data"])
+    assert "--missing-value salinity=-9.99e-29" in capsys.readouterr().err
+    command("shard table.csv --missing-value salinity=-9.99e-29 --missing mean --out gaps")
+    assert "lacks 1 value" in capsys.readouterr().err
+    command("shard table.csv --read salinity=number --out data")
 
 
 def test_only_sheets_with_cells_are_listed(capsys):
@@ -66,7 +94,7 @@ class Net(torch.nn.Linear):
 @pytest.mark.core("tanh")
 @pytest.mark.ci
 @pytest.mark.parametrize("activation", ["relu", "tanh"])
-def test_other_hyperparameters_of_a_lightning_checkpoint(capsys, activation):
+def test_other_hyperparameters_of_a_lightning_checkpoint(capsys, monkeypatch, activation):
     torch = pytest.importorskip("torch")
     Path("net.py").write_text(NET)
     saved = {"activation": activation, "sizes": [1, 2], "gain": 1, "unused": 3}
@@ -79,11 +107,13 @@ def test_other_hyperparameters_of_a_lightning_checkpoint(capsys, activation):
     weights = "--weights last.ckpt --allow-pickle"
     predict = f"predict net.py:Net data/train {weights} --overwrite --out p.npz"
     results = []
+    monkeypatch.setattr(torch, "load", load := Mock(wraps=torch.load))
     for option in "", f"--model-arg activation={activation}", "--model-arg activation=sin":
         command(f"{predict} {option}")
         with np.load("p.npz") as file:
             results += [array for array in file.values() if array.dtype.kind == "f"]
     unset, same, other = results
+    assert load.call_count == 3
     assert np.array_equal(unset, same) and not np.allclose(unset, other)
     # A value that the constructor changes cannot be restored.
     Path("fixed.py").write_text(NET.replace('"gain": gain', '"gain": 2 * gain'))

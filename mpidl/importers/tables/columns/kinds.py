@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Iterable
 from functools import lru_cache
@@ -41,6 +42,7 @@ from mpidl.importers.tables.source import cell_error
 MAX_ONE_HOT = 100  # maximum number of categories for one-hot encoding
 FEW = 20  # this many distinct integers may be classes regardless of the number of rows
 SPARSE = 1000  # integer labels above this are classes only if a tenth of the integers occur
+_BAD_FLAG = -9.99e-29  # Sea-Bird's instruments write it for a missing value
 _NUMBERED = re.compile(r"|Unnamed: \d+|__index_level_\d+__")  # index columns of pandas
 # Names of id columns: id, sample_id, PassengerId
 _ID = re.compile(r"(?i:id|sampleid|key|uu?id|.*[ _-]id)|.*[a-z]I[dD]")
@@ -436,6 +438,8 @@ def _refuse_marks(column: Column) -> None:
     """Reject an obvious sentinel value such as -999, unless the user specifies what it means."""
     profile = column.profile
     mark, sure = profile.sentinel or (0.0, False)
+    if not sure and math.isclose(profile.low, _BAD_FLAG, rel_tol=1e-6):
+        mark, sure = _BAD_FLAG, True
     are_codes = 0 < mark < 1e20 and profile.whole and _CLASSES.search(column.name)
     if (
         sure

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 
 import numpy as np
@@ -24,7 +23,6 @@ from mpidl.importers.tables.columns.kinds import (
 )
 from mpidl.importers.tables.columns.profile import COMMA, Profile
 
-BAD_FLAG = -9.99e-29  # Sea-Bird's instruments write it for a missing value
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
 
@@ -49,7 +47,7 @@ def explain_column(
         word = _feature_word(profile)
         more = f"; to train on it, add --read NAME={word}" if word else ""
         more += " and --missing mean" if more and profile.missing else ""
-        return f"ignored, as {plan.why}{more}"
+        return f"ignored, as {plan.why.removeprefix('as ')}{more}"
     if plan.kind == "word" and plan.role == "feature":
         more = ""
         if spelled := sorted(profile.gaps.keys() & plan.words):
@@ -110,8 +108,7 @@ def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) 
         return (
             "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
         )
-    is_flagged = math.isclose(profile.low, BAD_FLAG, rel_tol=1e-6)
-    mark = profile.sentinel or ((BAD_FLAG, False) if is_flagged else None)
+    mark = profile.sentinel
     if mark and plan.kind == "number" and not plan.missing and not told:
         return (
             f"{mark[0]:g} is far from all other numbers; if it means a missing value, add "

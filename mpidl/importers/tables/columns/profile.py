@@ -498,6 +498,7 @@ def is_gap(strings: Any, gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
     return mask
 
 
+@np.errstate(over="ignore")  # a number beyond float32 may be listed
 def is_missing_number(numbers: NDArray[Any], gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
     """Return a mask of the numbers that are NaN or listed in `gaps`."""
     mask: NDArray[np.bool_] = np.isnan(numbers)

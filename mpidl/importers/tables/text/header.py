@@ -85,8 +85,8 @@ def find_header(
     if specified and rows:
         names, below = _fit(rows[first][1], dialect.width), first + 1
     if names is None:
-        if first and len(rows[first - 1][1]) > 1:  # no title: a row that is too long or too short
-            return TableHeader(("",) * dialect.width, named=False)
+        if first and len(rows[first - 1][1]) > 1 and not _are_titles(rows, first, dialect):
+            return TableHeader(("",) * dialect.width, named=False)  # a row has the wrong length
         lines = rows[first - 1][0] if first else 0
         start = rows[first][1][0].strip()[:20] if first < len(rows) else ""
         note = (
@@ -104,6 +104,14 @@ def find_header(
     lines = rows[below - 1][0] if below else (rows[0][0] - 1 if rows else 0)
     above = frozenset(tuple(map(str.strip, cells)) for _, cells in rows[:below])
     return TableHeader(names, lines, True, above, units, notes)
+
+
+def _are_titles(rows: Sequence[Row], first: int, dialect: Dialect) -> bool:
+    """Return whether the lines above a row of numbers all begin with a word."""
+    if dialect.separator != " " or first >= len(rows):
+        return False
+    has_words = not any(dialect.is_number(cells[0]) for _, cells in rows[:first])
+    return has_words and all(map(dialect.is_number, rows[first][1]))
 
 
 def _first(rows: Sequence[Row], dialect: Dialect, expected: Collection[str]) -> int:

@@ -346,3 +346,11 @@ def test_numbers_below_a_title_are_a_table(tmp_path: Path) -> None:
     assert open_source([path]).fields["features"].columns == ("t", "u", "v")
     assert "tokens" in open_source([path], format="text").fields
     assert open_source([path], label=["u"]).samples == 99
+
+
+@pytest.mark.parametrize("title", ["Run 5", "Results of the run", "Run 5\nat 300 K and 1"])
+def test_numbers_without_a_header_may_have_a_title(read: Any, title: str) -> None:
+    rows = [(str(n), f"{n}.5", f"{n * n}") for n in range(30)]
+    assert rows_of(read("\n".join([title, *map(" ".join, rows)]))) == rows
+    with pytest.raises(DataError, match="line 1"):
+        read("\n".join(["1 2", *map(" ".join, rows)]))
