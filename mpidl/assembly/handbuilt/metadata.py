@@ -29,7 +29,7 @@ from mpidl.config.inputs import run_directory
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn import LOSSES, Layer, Loss, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec
-from mpidl.task.rounding import differs_only_by_rounding
+from mpidl.task.rounding import differs_only_by_rounding, keep_constants_unscaled
 
 
 def name_loss(loss: Loss | None) -> dict[str, object]:
@@ -139,10 +139,13 @@ class ModelDescriber:
             return "the file has a normalization, but this optimizer has none"
         specs = self._describe_fields(), read_input_spec(meta, file)
         ours, theirs = ((*spec.features, *spec.target.fields) for spec in specs)
+        # A stored model may rely on the amplified last digits of a nearly constant input.
+        is_amplified = keep_constants_unscaled(specs[1]) != specs[1]
         for field, saved in zip(ours, theirs, strict=False):
             if field.log != saved.log:
                 return f"the field {field.name!r} has another log scale in the file's normalization"
-            if field.name == saved.name and differs_only_by_rounding(field, saved):
+            is_rounding = field.name == saved.name and differs_only_by_rounding(field, saved)
+            if is_rounding and not is_amplified:
                 continue
             for key in ("name", "mean", "std"):
                 if getattr(field, key) != getattr(saved, key):

@@ -72,6 +72,24 @@ def test_resume_names_the_first_difference(context, folder, capsys, options, mea
         assert term in log and ("another model" in log) == bool(term)
 
 
+def test_an_input_that_is_no_longer_scaled_changes_the_normalization(folder, monkeypatch):
+    def start():
+        model = build()
+        scaling = mpidl.Normalization(model, {"u": (300.0, 1e-11)}, "p")
+        optimizer = SGD(model.parameters, model.ops)
+        return fleet.distributed_optimizer(optimizer, model, normalization=scaling)
+
+    fleet.init()
+    with monkeypatch.context() as patch:  # as up to 0.14.0
+        patch.setattr("mpidl.task.rounding.MEAN_TOLERANCE", 0.0)
+        with start() as optimizer:
+            optimizer.save(folder / "run")
+    with start() as optimizer:
+        with raises(CheckpointError, match="'u' has another std"):
+            optimizer.resume(folder / "run")
+        optimizer.resume(folder / "run", accept_changes=True)
+
+
 @pytest.mark.slow
 def test_a_layer_without_a_description_is_saved_and_resumed(folder):
     class Observed(nn.Identity):
