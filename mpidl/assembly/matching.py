@@ -41,6 +41,7 @@ from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms
 
 Levels = Mapping[str, Statistics]
 AS_STORED = "data.named_axes = false keeps the axes as they are stored"
+AS_CUBES = "if all axes are space, set data.named_axes = true"
 AS_SPACE = "level means channels, so name a third spatial axis z in --axes"
 
 
@@ -173,7 +174,10 @@ def build_task_and_model(
     keeps_order = resumed_orders == list_label_orders(task.spec)
     is_new = not resumed_orders
     checks_planes = keeps_order or config.data.named_axes is not False
-    if volumes and _moves_last_axis(*built, is_certain=config.data.arranges_axes):
+    moves = _moves_last_axis(*built, is_certain=config.data.arranges_axes) if volumes else False
+    if moves is None:
+        logger.routed_warning(f"{_describe_cubes(task)}; {AS_CUBES}")
+    if moves:
         built = build_for_volumes() or built
     elif checks_planes and _returns_planes_first(*built, manifest.fields, is_new=is_new):
         corrected = None
@@ -190,8 +194,8 @@ def build_task_and_model(
     return built
 
 
-def _moves_last_axis(task: Task, model: Model, *, is_certain: bool) -> bool:
-    """Return whether a module for cubes takes the axis that mpidl passes second for space."""
+def _moves_last_axis(task: Task, model: Model, *, is_certain: bool) -> bool | None:
+    """Return whether a module for cubes takes its second axis for space; None if unknown."""
     shape, output = task.spec.features[0].shape, model.ends.output_shape
     if model.layers[0].kind != TORCH or len(set(shape)) > 1 or output[:-1] != shape:
         return False
@@ -202,11 +206,24 @@ def _moves_last_axis(task: Task, model: Model, *, is_certain: bool) -> bool:
     if not task.spec.apart and len(task.spec.features) == 1:
         with suppress(ConfigError):
             return model.layers[0].output_shape(box)[:-1] == to_torch_order(box)
-    logger.routed_warning(
-        f"the module gets the last axis of {task.spec.feature_names!r} second, as "
-        "channels, but the label keeps its order; if all axes are space, set data.named_axes = true"
+    return None
+
+
+def _describe_cubes(task: Task) -> str:
+    return (
+        f"the module gets the last axis of {task.spec.feature_names!r} second, as channels, but "
+        "the label keeps its order"
     )
-    return False
+
+
+def check_cubes(config: Config, manifest: Manifest, task: Task, model: Model) -> None:
+    """Reject cubes whose output may be transposed, unless `data.named_axes` decides that."""
+    if config.data.named_axes is not None or task.spec.has_permutations:
+        return
+    volumes = find_volumes(config, *choose_model_fields(manifest, config))
+    if volumes and _moves_last_axis(task, model, is_certain=False) is None:
+        remedy = f"{AS_CUBES}; {AS_STORED}"
+        raise ConfigError(_describe_cubes(task), setting="data.named_axes", remedy=remedy)
 
 
 def _returns_planes_first(

@@ -85,11 +85,11 @@ class ExportCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
+        from mpidl.assembly.private_names import check_public_names
         from mpidl.importers.opener.function import describe_expected_input
         from mpidl.inference.export.completeness import accepting_incomplete
         from mpidl.inference.export.folder import HuggingFaceFolder
         from mpidl.inference.export.preprocessing import (
-            refuse_private_names,
             refuse_private_statistics,
         )
         from mpidl.inference.export.safetensors_file import Safetensors
@@ -118,7 +118,9 @@ class ExportCommand(Command, frozen=True):
             with exporter.open(self.checkpoint, context.alone(), ema=ema) as predictor:
                 self.audit.add_model(predictor.loaded.files)
                 if not self.public_names:
-                    refuse_private_names(predictor)
+                    check_public_names(
+                        predictor.config.privacy, predictor.spec, option="--public-names"
+                    )
                     if not isinstance(exporter, Safetensors | HuggingFaceFolder):
                         refuse_private_statistics(predictor)
                 with accepting_incomplete(self.incomplete):

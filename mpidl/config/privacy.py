@@ -144,10 +144,12 @@ class PrivacyConfig(Section, frozen=True):
             tighter and slower.
         seed: Fixed seed for noise and sampling, for tests only. Anyone who knows it can remove the
             noise, so no epsilon is reported. By default each job draws a secret seed.
+        public_names: Confirms that the categories and class names of the data are public knowledge.
+            Checkpoints hold them without noise, so a new run that has such names needs this.
     """
 
     NEEDS: ClassVar[dict[str, tuple[str, tuple[Any, ...]]]] = dict.fromkeys(
-        ("delta", "sampling", "accountant", "seed"), ("clip", SET)
+        ("delta", "sampling", "accountant", "seed", "public_names"), ("clip", SET)
     )
 
     clip: NotNegativeNumber = 0.0
@@ -157,6 +159,7 @@ class PrivacyConfig(Section, frozen=True):
     sampling: Literal["poisson", "shuffle"] = "poisson"
     accountant: Literal["rdp", "pld"] = "rdp"
     seed: NotNegative | None = None
+    public_names: bool = False
 
     @property
     def is_on(self) -> bool:

@@ -26,6 +26,7 @@ from mpidl.models.pretrained.processor import (
     EncodedRecord,
     ModelKind,
     Processor,
+    find_replaced_tokenizer,
 )
 from mpidl.options import NotNegative
 from mpidl.storage import current_operation
@@ -243,6 +244,13 @@ class FineTunedModule(PretrainedModule):
         self.has_router_loss = bool(configured.get("output_router_logits"))
         if not self.supports_padding:
             raise unsupported_model(base, "training a classifier that cannot take padded sequences")
+
+    def check_tokenizer(self) -> None:
+        """Reject a tokenizer that replaces remote code, which only a stored run may keep using."""
+        if self.processor.takes == "text":
+            tokenizer = self.processor.tokenizer
+            if error := find_replaced_tokenizer(tokenizer, Path(tokenizer.name_or_path)):
+                raise error
 
     def run_model(self, inputs: Mapping[str, Any], **options: Any) -> Any:
         if self.recomputes and self.training and self.model.device.type == "cpu":

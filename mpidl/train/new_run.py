@@ -8,17 +8,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from mpidl.assembly.inputs import read_learned_spec
-from mpidl.assembly.matching import check_volume
+from mpidl.assembly.matching import check_cubes, check_volume
 from mpidl.assembly.prediction import check_pairing
+from mpidl.assembly.private_names import check_public_names
 from mpidl.assembly.suspicions import (
     find_added_sentinels,
     find_axis_errors,
+    find_overflow_errors,
     find_sentinel_errors,
     reject_suspicions,
 )
 from mpidl.assembly.units import find_unresolved_labels
 from mpidl.base.messages import list_names
-from mpidl.base.usercode.code import is_code
+from mpidl.base.usercode.code import SHIPPED, is_code
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.column_units import check_units, list_units
 from mpidl.errors import ConfigError, DataError
@@ -39,6 +41,7 @@ def check_new_run(parts: Parts) -> None:
     config = parts.plan.config
     with parts.data.context.fail_together("checking the settings"):
         _check_fields(parts)
+        check_public_names(config.privacy, parts.task.spec)
         _check_probabilities(parts)
         _check_norm_calls(parts)
         _check_module(parts)
@@ -72,7 +75,7 @@ def check_directions(parts: Parts) -> None:
 
 
 def _check_fields(parts: Parts) -> None:
-    """Reject the sentinels and the leading channels that `mpidl shard` would have rejected."""
+    """Reject the sentinels, overflows and leading channels that `mpidl shard` would reject."""
     config, spec = parts.plan.config, parts.task.spec
     trusted = config.data.trust_fields or ()
     first = readers_of(parts.data.train)[0].manifest.fields
@@ -85,6 +88,7 @@ def _check_fields(parts: Parts) -> None:
             used = spec.field_names or [n for n, f in manifest.fields.items() if f.role != "other"]
             names = set(used) - set(trusted)
             errors = list(find_sentinel_errors(manifest, names))
+            errors += find_overflow_errors(manifest, names)
             if not config.data.custom_splits:
                 checked = [field for field in known if field.name in names]
                 errors += find_added_sentinels(reader, checked, parts.data.context)
@@ -152,11 +156,14 @@ def _check_norm_calls(parts: Parts) -> None:
 
 def _check_module(parts: Parts) -> None:
     layer = parts.model.layers[0]
+    if parts.plan.config.model.name in SHIPPED:
+        cast("TorchModule", layer).module.check_tokenizer()
     if layer.kind != TORCH or parts.task.spec.task == CUSTOM:
         return
     module = cast("TorchModule", layer)
     module._blueprint.check_new_run()
     check_volume(parts.task, parts.model)
+    check_cubes(parts.plan.config, parts.data.train.manifest, parts.task, parts.model)
     names = [name for name in module._blueprint.sample_state if name not in module.harmless]
     passes = parts.step.context.size * parts.step.micro_batches
     if passes == 1 or parts.plan.config.train.per_rank_state:

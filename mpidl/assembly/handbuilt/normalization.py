@@ -13,7 +13,7 @@ from mpidl.assembly.by_name import read_arrays
 from mpidl.assembly.fields.levels import read_manifest_levels
 from mpidl.assembly.handbuilt import fields
 from mpidl.assembly.handbuilt.fields import FieldScales
-from mpidl.assembly.suspicions import find_sentinel_errors
+from mpidl.assembly.suspicions import find_overflow_errors, find_sentinel_errors
 from mpidl.assembly.transforms.log import NOTHING_WIDE, fit_logs
 from mpidl.assembly.units import (
     RawBatch,
@@ -23,7 +23,6 @@ from mpidl.assembly.units import (
 from mpidl.backend import Array
 from mpidl.base.accelerator.process import this_process
 from mpidl.base.log import logger
-from mpidl.data.prepare.outliers import warn_of_overflows
 from mpidl.data.schema.manifest import Manifest, load_manifest, require_dense
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.storage.reader import Reader
@@ -215,7 +214,8 @@ def _read_inputs(manifest: Manifest, wanted: FieldNames, model: Model) -> list[F
 
 def _read_field(manifest: Manifest, name: str, shape: Shape) -> FieldSpec:
     require_dense({name: manifest.fields[name]}, fields.WHERE)
-    warn_of_overflows({name: manifest.fields[name]}, "the dataset")
+    for error in find_overflow_errors(manifest, [name]):
+        raise error.replace(remedy=f"{error.remedy}; or pass your own scales to Normalization")
     spec = fields.read_dataset_field(name, manifest.fields[name], shape)
     axes = spec.arrangement
     if spec.permutation and (levels := read_manifest_levels([manifest], {name: axes})):

@@ -11,7 +11,7 @@ import numpy as np
 from mpidl.errors import ConfigError
 from mpidl.inference.predict import Predictor
 from mpidl.task import FieldSpec
-from mpidl.task.columns import describe_columns, names_category
+from mpidl.task.columns import describe_columns
 from mpidl.task.limits import LIMITS
 from mpidl.task.log_scale import FORMULA
 from mpidl.task.transforms import InputTransforms
@@ -118,18 +118,4 @@ def refuse_private_statistics(predictor: Predictor) -> None:
             option="--public-names",
             remedy="export a .safetensors file, which omits them; or, if they and the names of "
             "categories and classes are public knowledge, add --public-names",
-        )
-
-
-def refuse_private_names(predictor: Predictor) -> None:
-    """Raise ConfigError if a private run has names that single samples may have contributed."""
-    spec = predictor.spec
-    has_categories = any(names_category(name) for field in spec.features for name in field.columns)
-    if predictor.config.privacy.is_on and (has_categories or spec.target.class_names):
-        raise ConfigError(
-            "the model's categories and class names come from the private data, without noise, so "
-            "a rare one can reveal a sample",
-            option="--public-names",
-            remedy="check the names with 'mpidl look DATASET'; if all of them are public "
-            "knowledge, add --public-names",
         )

@@ -440,21 +440,29 @@ def open_tokenizer(path: Path, *, trust_remote_code: bool = False, is_trained: b
     # Without its files, transformers returns an empty tokenizer of the model's type.
     if len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
         raise ConfigError("the folder has no tokenizer files", file=path, remedy=NAME_TOKENIZER)
-    config = read_json_config(path / TOKENIZER_FILES[0])
+    if not trust_remote_code and (error := find_replaced_tokenizer(tokenizer, path)):
+        if not is_trained:
+            raise error
+        logger.shared_warning(f"{path}: {error.what}")
+    return tokenizer
+
+
+def find_replaced_tokenizer(tokenizer: Any, folder: Path) -> ConfigError | None:
+    """Return an error if a built-in class has replaced the remote code that a folder names."""
+    config = read_json_config(folder / TOKENIZER_FILES[0])
     wanted = config.get("tokenizer_class") or "of its repository"
     builtin = type(tokenizer).__name__
-    is_remote = "Tokenizer" in str(config.get("auto_map")) and not trust_remote_code
-    if is_remote and str(wanted).removesuffix("Fast") != builtin.removesuffix("Fast"):
-        what = f"the tokenizer {wanted} is remote code, and {builtin} may give other tokens"
-        if not is_trained:
-            remedy = (
-                "read its .py files; if you trust them, add --trust-remote-code to predict, or "
-                "load the tokenizer in a custom module to train. If the built-in class is "
-                f"equivalent, delete auto_map from {TOKENIZER_FILES[0]} in a copy of the folder"
-            )
-            raise ConfigError(what, file=path, option="--trust-remote-code", remedy=remedy)
-        logger.shared_warning(f"{path}: {what}")
-    return tokenizer
+    is_remote = "Tokenizer" in str(config.get("auto_map"))
+    if not is_remote or str(wanted).removesuffix("Fast") == builtin.removesuffix("Fast"):
+        return None
+    return ConfigError(
+        f"the tokenizer {wanted} is remote code, and {builtin} may give other tokens",
+        file=folder,
+        option="--trust-remote-code",
+        remedy="read its .py files; if you trust them, add --trust-remote-code to predict, or "
+        "load the tokenizer in a custom module to train. If the built-in class is "
+        f"equivalent, delete auto_map from {TOKENIZER_FILES[0]} in a copy of the folder",
+    )
 
 
 def find_tokenizer(name: Path | str, *, is_trained: bool = False) -> Any:

@@ -239,6 +239,19 @@ def test_init_rejects_unusable_models(fault, term, capsys):
     assert not Path("run.toml").exists()
 
 
+def test_only_a_stored_run_may_replace_a_remote_tokenizer(capsys):
+    save_base("base", "bert")
+    shard_reviews()
+    run("init data --model base")
+    run("train run.toml --set train.epochs=1")
+    file = Path("base/tokenizer_config.json")
+    remote = {"auto_map": {"AutoTokenizer": ["remote.Own", None]}, "tokenizer_class": "Own"}
+    file.write_text(json.dumps(json.loads(file.read_text()) | remote))
+    assert main(["train", "run.toml", "--set", "train.output=new"]) == 1
+    assert "auto_map" in capsys.readouterr().err
+    run("train run.toml --set train.epochs=2 --resume")
+
+
 @pytest.mark.parametrize("count", [1, 3])
 def test_very_few_records(count):
     chats = bases.draw_chats()[-count:]

@@ -73,15 +73,23 @@ def test_a_teacher_tells_nothing_of_the_same_samples(
             assert "epsilon" in said and "teacher" in said
 
 
-def test_an_export_needs_consent_for_names_from_the_data(tmp_path: Path, capsys: Any) -> None:
-    table, data, out = tmp_path / "a.csv", str(tmp_path / "table"), tmp_path / "w.safetensors"
-    rows = (f"{n % 7},{('oak', 'elm')[n % 2]}\n" for n in range(200))
+@pytest.mark.parametrize("label", ["tree", "height"])
+def test_names_from_the_data_need_consent(tmp_path: Path, capsys: Any, label: str) -> None:
+    table, data, run = tmp_path / "a.csv", str(tmp_path / "table"), tmp_path / "run"
+    rows = (f"{n % 7}.5,{('oak', 'elm')[n % 2]}\n" for n in range(200))
     table.write_text("height,tree\n" + "".join(rows))
-    assert main(["shard", str(table), "--label", "tree", "--out", data]) == 0
-    train(tmp_path / "run", data, **PRIVATE)
-    assert main(["export", str(tmp_path / "run"), str(out)]) == 1
+    assert main(["shard", str(table), "--label", label, "--out", data]) == 0
+    with raises(ConfigError, setting="privacy.public_names"):
+        train(run, data, **PRIVATE)
+    train(run, data, privacy=PRIVATE["privacy"] | {"public_names": True})
+    assert main(["export", str(run), str(tmp_path / "public.safetensors")]) == 0
+
+    # A run without the setting resumes, and its export needs the consent.
+    train(run, data, ckpt.list_checkpoints(run / "checkpoints")[-1], **PRIVATE)
+    out = tmp_path / "w.safetensors"
+    assert main(["export", str(run), str(out)]) == 1
     assert "--public-names" in capsys.readouterr().err and not out.exists()
-    assert main(["export", str(tmp_path / "run"), str(out), "--public-names"]) == 0
+    assert main(["export", str(run), str(out), "--public-names"]) == 0
 
 
 def test_an_export_needs_consent_for_statistics_of_the_data(tmp_path: Path, capsys: Any) -> None:

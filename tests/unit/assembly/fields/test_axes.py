@@ -5,6 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.cli.main import main
+
 xarray = pytest.importorskip("xarray")
 pytest.importorskip("torch")
 
@@ -99,6 +101,45 @@ def test_a_run_that_was_transposed_resumes_as_it_began():
     before = train("net.py:Either", "data.named_axes = false")
     after = train("net.py:Either", options="--resume --set train.epochs=2")
     assert after["pixel_accuracy"] == before["pixel_accuracy"] < 0.8
+
+
+OWN_CUBES = """
+import numpy as np, torch
+
+class Cubes(torch.utils.data.Dataset):
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        x = np.random.default_rng(index).normal(size=(4, 4, 4)).astype("float32")
+        return x, 2 * x
+
+class Scale(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(4, 4, 4))
+
+    def forward(self, x):
+        return (x * self.weight)[:, None]
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("named_axes", ["true", "false"])
+def test_cubes_of_a_custom_dataset_need_a_decision(named_axes, monkeypatch, capfd):
+    Path("cubes.py").write_text(OWN_CUBES)
+    Path("c.toml").write_text(
+        'data.train = "cubes.py:Cubes"\nmodel.name = "cubes.py:Scale"\n'
+        "train = {epochs = 1, global_batch = 8}"
+    )
+    assert main(["train", "c.toml"]) == 1
+    assert "data.named_axes = false" in capfd.readouterr().err
+    command(f"train c.toml --set data.named_axes={named_axes}")
+    assert mpidl.Predictor("runs/default").spec.has_permutations == (named_axes == "true")
+    with monkeypatch.context() as patch:  # a stored run without that decision
+        patch.setattr("mpidl.train.new_run.check_cubes", lambda *args: None)
+        command("train c.toml --overwrite")
+    command("train c.toml --resume --set train.epochs=2")
 
 
 def test_a_transposed_map_is_corrected_without_named_axes():

@@ -5,11 +5,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl import Normalization, create_ops, nn
 from mpidl.cli.main import main
 from mpidl.data import Reader, ShardWriter
 from mpidl.data.prepare.outliers import list_scale_warnings
 from mpidl.data.schema.field import has_overflowed
+from mpidl.errors import DataError
 from tests.support.data.simulations import find_selections, read_dataset
+from tests.support.raising import raises
 
 
 @pytest.fixture(autouse=True)
@@ -107,6 +110,26 @@ def test_init_and_training_name_the_field(capsys):
         capsys.readouterr()
         main(line.split())
         assert "flow has no statistics" in capsys.readouterr().err
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("split", ["train", "validation"])
+def test_no_run_starts_on_a_field_without_statistics(split, capsys):
+    write(1e200)
+    write(1, folder="good")
+    data = {"train": "good", split: "flow"}
+    lines = [f'data.{key} = "{folder}"' for key, folder in data.items()]
+    Path("own.toml").write_text("\n".join([*lines, 'model.name = "mlp"', "train.global_batch = 8"]))
+    assert main(["train", "own.toml"]) == 1
+    assert 'data.trust_fields = ["u", "v"]' in capsys.readouterr().err
+    assert not list(Path().rglob("checkpoints/*"))
+
+
+def test_a_loop_gets_no_normalization_without_statistics():
+    write(1e200)
+    model = nn.Model([nn.Dense(9)], (2, 9), create_ops("numpy"))
+    with raises(DataError, column="u", match="no statistics"):
+        Normalization.from_dataset(model, "flow")
 
 
 def draw_sound_values(kind, rng):

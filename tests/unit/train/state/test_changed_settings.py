@@ -95,7 +95,7 @@ OF_EACH_JOB = (
     *("train.output", "train.log_every", "train.shares", "train.trace", "train.callbacks"),
     *("train.validate_every", "train.baselines", "train.report_samples", "train.skip_nonfinite"),
     *("train.validate_epochs", "train.loss_per_micro_batch", "train.per_rank_state"),
-    *("data.trust_held_out", "data.trust_fields"),
+    *("data.trust_held_out", "data.trust_fields", "privacy.public_names"),
     *("data.named_axes", "data.share_scales", "data.spatial_weights", "data.tile"),  # of fields
     *("data.by_position", "data.exact_levels", "data.aligned_axes"),  # of fields
     *(
