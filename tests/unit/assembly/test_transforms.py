@@ -272,7 +272,7 @@ def train_automatic(**sections):
     [
         ({}, {"data.robust", "data.ramps", "task.linear_path"}),
         ({"data": {"mean": 0.0, "std": 1.0}}, {"data.ramps", "task.linear_path"}),
-        ({"privacy": {"clip": 1, "noise": 1}}, set()),
+        ({"privacy": {"clip": 1, "noise": 1, "public_names": True}}, set()),
     ],
     ids=["plain", "mean", "privacy"],
 )
@@ -294,7 +294,7 @@ def test_auto_follows_weights_a_teacher_and_a_resume(rng, has_transforms):
         {"model": {"name": "mlp", "hidden": [8], "weights": BEST}},
         {
             "model": {"name": "mlp", "hidden": [8], "weights": BEST},
-            "privacy": {"clip": 1, "noise": 1},
+            "privacy": {"clip": 1, "noise": 1, "public_names": True},
         },
         {"task": {"distill": {"run": "run"}}},
     ):

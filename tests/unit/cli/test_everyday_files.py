@@ -153,12 +153,13 @@ def test_a_tiny_flag_for_missing_values_is_named_and_accepted_as_an_option(capsy
     rows = [f"{30 + n * 7 % 11}.5 {n}.25" for n in range(40)]
     Path("a.txt").write_text("\n".join(["salt y", *rows, "-9.990e-29 2.5"]))
     shard = ["shard", "a.txt", "--label", "y", "--overwrite", "--out", "data"]
-    assert not main(shard)
+    assert main(shard)
     advice = re.search(r"--missing-value \S+", " ".join(capsys.readouterr().err.split()))[0]
     for option in (advice, "--missing-value -9.990e-29"):
         assert not main([*shard, *option.split(), "--missing", "mean"])
         with Reader("data") as reader:
             assert reader.fields["features"].statistics.mean > 35
+    assert not main([*shard, "--read", "salt=number"])
 
 
 def test_a_complex_column_keeps_both_parts():

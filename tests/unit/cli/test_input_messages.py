@@ -44,16 +44,6 @@ def test_an_infinity_in_an_array_can_be_imputed_as_advised(capsys, line):
     command(f"shard a.h5 {find_imputation(capsys.readouterr().err)} --out data")
 
 
-def test_the_bad_flag_of_an_instrument_must_be_declared(capsys):
-    rows = [f"{-9.99e-29 if row == 6 else 30 + row / 7},{row % 2}" for row in range(20)]
-    Path("table.csv").write_text("\n".join(["salinity,label", *rows]))
-    assert main(["shard", "table.csv", "--out", "data"])
-    assert "--missing-value salinity=-9.99e-29" in capsys.readouterr().err
-    command("shard table.csv --missing-value salinity=-9.99e-29 --missing mean --out gaps")
-    assert "lacks 1 value" in capsys.readouterr().err
-    command("shard table.csv --read salinity=number --out data")
-
-
 def test_only_sheets_with_cells_are_listed(capsys):
     pytest.importorskip("python_calamine")
     write_workbook(Path("book.xlsx"), [[["a", "b"], [0.5, 1.5], [2.5, 0.1]], [], [[1]]])
