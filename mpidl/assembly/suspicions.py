@@ -11,6 +11,7 @@ from mpidl.assembly.fields.survey import read_all
 from mpidl.base.files import write_value
 from mpidl.base.messages import MessageText, Phrase
 from mpidl.comm.context import Context
+from mpidl.data.prepare.outliers import HUGE
 from mpidl.data.schema.field import has_overflowed
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
@@ -38,7 +39,8 @@ def find_sentinel_errors(manifest: Manifest, names: Collection[str]) -> Iterator
 def find_overflow_errors(manifest: Manifest, names: Collection[str]) -> Iterator[DataError]:
     """Yield an error for each of these fields whose statistics have overflowed."""
     for name, field in manifest.fields.items():
-        if name in names and has_overflowed(field):
+        largest = max(map(abs, field.extent or (0.0,)))
+        if name in names and has_overflowed(field) and largest > HUGE:
             what = f"{name!r} has no statistics, because its largest values overflow them"
             remedy = "scale the field, or omit the diverged samples that 'mpidl init DATASET' names"
             yield DataError(what, column=name, remedy=remedy)
