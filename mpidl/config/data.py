@@ -82,7 +82,8 @@ class DataConfig(Section, frozen=True):
         trust_held_out: Start although the validation or test set shares samples with the training
             data of this run or of `model.weights`, or has columns in other units.
         trust_fields: The fields that are right as they are stored, although a value looks like a
-            sentinel such as -999, or the first axis looks like the channels.
+            sentinel such as -999, the statistics overflow, or the first axis looks like the
+            channels.
         aligned_axes: The dimensions that are aligned by their coordinates even if an integer field
             or a class may refer to their positions, such as ["station"]. Without this, another
             order of such a dimension is an error. The model stores them for `predict`.
