@@ -1,4 +1,11 @@
-"""Read a sharded dataset in a PyTorch loop, with the prefetching loader of `mpidl train`."""
+"""Read a sharded dataset in a PyTorch loop, with the prefetching loader of `mpidl train`.
+
+For example, `Shards(folder, 4)` divides 10 samples into global batches of 4, 4 and 2. Each of two
+ranks gets parts of 2, 2 and 1 samples. After the second batch, `state_dict` has the epoch 0 and the
+step 2, from which one rank would continue with the last two samples.
+
+This module reads the batches. `shard_position.py` decides at which one an iteration begins.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +39,7 @@ from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError, nearest
 from mpidl.fleet.stopping import stops
 from mpidl.torch.shard_dataset import find_channel_axes, read_indices, to_tensors
+from mpidl.torch.shard_position import Progress, ShardPosition
 
 WHERE = "mpidl.torch.Shards"
 
@@ -106,19 +114,12 @@ class Shards(IterableDataset):  # type: ignore[misc]
         self._order = {"blocks": 1, "window": window or 0}
         self._initial_order = self._order
         self._channels = find_channel_axes(self._reader, channels_first=bool(channels_first))
-        self._steps = self._build_sampler().steps
+        self._position = ShardPosition(self._build_sampler().steps, shuffle=shuffle)
         self._loader: Loader | None = None
         self._process = os.getpid()
-        self._iterations = 0
-        self._reached: tuple[int, int] | None = None  # by iterating, not by restoring
         self._last_size = 0  # of the last global batch of the epoch in progress
         self._warnings: set[str] = set()
         self._fields: list[str] = []  # if the program has assigned them
-        self.epoch = 0
-        self.step = 0
-        # The epochs that were at most looked at since `set_epoch`, each with its first step
-        self._unused = {0: 0}
-        self._has_undone_look = False  # since a loop last took a second batch
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the threads and the communicator, for a spawned process."""
@@ -126,7 +127,25 @@ class Shards(IterableDataset):  # type: ignore[misc]
 
     def __len__(self) -> int:
         """Return the number of batches per epoch."""
-        return self._steps
+        return self._position.steps
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the next batch."""
+        return self._position.epoch
+
+    @epoch.setter
+    def epoch(self, epoch: int) -> None:
+        self._position.epoch = epoch
+
+    @property
+    def step(self) -> int:
+        """The number of batches of that epoch before the next one."""
+        return self._position.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self._position.step = step
 
     @property
     def fields(self) -> list[str]:
@@ -148,53 +167,31 @@ class Shards(IterableDataset):  # type: ignore[misc]
 
     def __iter__(self) -> Iterator[tuple[Any, ...]]:
         """Yield the remaining batches of the epoch, each with one tensor per field."""
-        self._begin_iteration()
-        iteration = self._iterations
+        self._check_iteration()
+        position = self._position
+        iteration = position.begin_iteration()
         try:
-            while self.step < len(self):
-                with closing(self._read_epoch(self.epoch, self.step)) as batches:
+            while position.step < len(self):
+                with closing(self._read_epoch(position.epoch, position.step)) as batches:
                     for arrays in batches:
-                        self.step += 1
-                        position = (self.epoch, self.step)
-                        self._reached = position
+                        place = position.advance()
                         yield tuple(
                             to_tensors(arrays[n], self._channels.get(n, ())) for n in self.fields
                         )
-                        self._unused.pop(position[0], None)  # a look does not ask for more
-                        self._has_undone_look = False
-                        if iteration != self._iterations:
-                            if not self._return_to(*position):
+                        position.confirm(place)
+                        if iteration != position.iteration:
+                            if not position.return_to(place):
                                 return
-                            iteration = self._iterations
+                            iteration = position.iteration
                             break  # the other iteration has reused the loader's memory
-                        if self._reached != (self.epoch, self.step):
+                        if position.progress is Progress.PLACED:
                             break  # the loop has set another position
-            self._reached = (self.epoch, self.step)
+            position.mark_reached()
         finally:
-            if iteration == self._iterations:
-                self._end_finished_epoch()
+            if iteration == position.iteration:
+                position.end_exhausted_epoch()
 
-    def _return_to(self, epoch: int, step: int) -> bool:
-        """Continue a loop within which another one has run. Return whether it has batches left."""
-        self._iterations += 1
-        self._reached = None
-        if step < len(self):
-            self.epoch = epoch
-            self.step = step
-        elif self.epoch == epoch + 1:
-            self.step = 0  # the inner loop has taken batches of the next epoch
-        else:
-            self._reached = (self.epoch, self.step)
-        return step < len(self)
-
-    def _end_finished_epoch(self) -> None:
-        """Advance the epoch if all its batches were taken; a loop need not exhaust the iterator."""
-        if self._reached == (self.epoch, self.step) and self.step >= len(self):
-            self.epoch += 1
-            self.step = 0
-            self._unused[self.epoch] = 0
-
-    def _begin_iteration(self) -> None:
+    def _check_iteration(self) -> None:
         if get_worker_info() is not None:
             raise ConfigError(
                 "cannot be read in DataLoader workers, which would repeat batches or their order",
@@ -203,21 +200,6 @@ class Shards(IterableDataset):  # type: ignore[misc]
             )
         if not self._fields:
             self._check_order()
-        self._iterations += 1
-        self._end_finished_epoch()
-        is_abandoned = self._reached == (self.epoch, self.step) and self.step < len(self)
-        if is_abandoned and not self._settings["shuffle"]:
-            self.step = 0
-        elif is_abandoned and self.epoch in self._unused:
-            self._undo_look()
-
-    def _undo_look(self) -> None:
-        """Start a whole epoch after an iteration that has taken only one batch."""
-        if self._has_undone_look:  # each `next(iter(shards))` of a loop must get other samples
-            self.epoch += 1
-            self._unused = {self.epoch: 0}
-        self.step = self._unused[self.epoch]
-        self._has_undone_look = True
 
     def _check_order(self) -> None:
         """Raise if `for x, y in shards` could exchange a feature and a label without failing."""
@@ -300,13 +282,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
 
     def set_epoch(self, epoch: int) -> None:
         """Select the epoch of the next iteration, like `DistributedSampler.set_epoch`."""
-        if epoch != self.epoch or self._reached == (epoch, len(self)):
-            self.epoch = epoch
-            self.step = 0
-        if epoch in self._unused and self._reached is not None:
-            self.step = self._unused[epoch]
-            self._reached = None
-        self._unused = {}
+        self._position.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, int]:
         """Return the epoch and step of the next batch, and the settings that define the order."""
@@ -315,18 +291,15 @@ class Shards(IterableDataset):  # type: ignore[misc]
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Restore the result of `state_dict`, also from another number of ranks."""
-        self.epoch = state["epoch"]
-        self.step = state["step"]
-        self._reached = None
+        self._position.restore(state["epoch"], state["step"])
         self._last_size = state.get("last_size", 0)
         self._order = {key: state[key] for key in ("blocks", "window") if key in state}
         if changed := [key for key, now in self._settings.items() if state.get(key, now) != now]:
             if self.step:
                 self._warn_once(f"the epoch starts again, because {', '.join(changed)} changed")
-            self.step = 0
+            self._position.restore(self.epoch, 0)
             self._last_size = 0
             self._order = self._initial_order
-        self._unused = {self.epoch: self.step}
 
 
 def _torch_ranks() -> tuple[int, int]:

@@ -1,4 +1,30 @@
-"""Applies the optimizer values that a script has edited since its checkpoint was written."""
+"""Applies the optimizer values that a script has edited since its checkpoint was written.
+
+A restore replaces all values of an optimizer, and would thereby undo an edit. To find the edits,
+each value is known in three versions:
+
+* *given*: what the script has passed to the optimizer in this job;
+* *previous*: what it had passed in the job that wrote the checkpoint;
+* *restored*: what the checkpoint holds. A schedule may have moved it from the previous value.
+
+A given value that differs from the previous one is an edit. It replaces the restored value, unless
+a schedule controls that; then the edit is *overridden*, and the next step raises an error. Here the
+script has edited two values, and training had halved the learning rate:
+
+    >>> from torch import zeros
+    >>> from torch.optim import SGD
+    >>> first = SGD([zeros(1)], lr=0.1, momentum=0.9)
+    >>> previous = OptimizerEdits({"sgd": first}).given
+    >>> first.param_groups[0]["lr"] /= 2
+    >>> second = SGD([zeros(1)], lr=0.2, momentum=0.8)
+    >>> edits = OptimizerEdits({"sgd": second})
+    >>> second.load_state_dict(first.state_dict())
+    >>> edits.restore(previous), second.param_groups[0]["momentum"], second.param_groups[0]["lr"]
+    (True, 0.8, 0.05)
+    >>> second.step()  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    mpidl.errors.ConfigError: ...sets lr of sgd to 0.2, but the restored schedule overrides it...
+"""
 
 from __future__ import annotations
 
@@ -54,20 +80,22 @@ class OptimizerEdits:
             previous: The attribute `given` of the previous job; None if the checkpoint lacks it.
         """
         for name, optimizer in self._optimizers.items():
-            before = (previous or {}).get(name, {})
-            restored = _read_values(name, optimizer)
-            for label, group, key in _places(name, optimizer):
-                given = self.given[name].get(label)
-                if given is None or label not in restored or before.get(label, given) == given:
-                    continue
-                is_rate = key.endswith("lr")
-                if restored[label] == before[label] and not (is_rate and "initial_lr" in group):
-                    group[key] = tuple(given) if isinstance(group[key], tuple) else given[0]
-                else:
-                    self._overridden.setdefault(name, {})[label] = restored[label]
+            self._apply(name, optimizer, (previous or {}).get(name, {}))
             if name in self._overridden and ACCEPT_RESTART.value != "1":
                 optimizer.register_step_pre_hook(partial(self._before_step, name))
         return previous not in (None, self.given)
+
+    def _apply(self, name: str, optimizer: Optimizer, previous: Values) -> None:
+        restored = _read_values(name, optimizer)
+        for label, group, key in _places(name, optimizer):
+            given = self.given[name].get(label)
+            if given is None or label not in restored or previous.get(label, given) == given:
+                continue
+            has_scheduler = key.endswith("lr") and "initial_lr" in group
+            if has_scheduler or restored[label] != previous[label]:
+                self._overridden.setdefault(name, {})[label] = restored[label]
+            else:
+                group[key] = tuple(given) if isinstance(group[key], tuple) else given[0]
 
     def _before_step(self, name: str, optimizer: Optimizer, *arguments: object) -> None:
         """Raise at the first step after a restore, unless the script has applied its edit."""

@@ -1,5 +1,6 @@
 """`mpidl.torch.Shards` yields each sample once per epoch, and resumes within an epoch."""
 
+import doctest
 from itertools import islice
 
 import numpy as np
@@ -12,12 +13,19 @@ from tests.support.jobs.small_run import write
 pytest.importorskip("torch")
 from torch.utils.data import DataLoader
 
-from mpidl.torch import State, resumable
+from mpidl.torch import State, resumable, shard_position
+from mpidl.torch.resume import edits
 from mpidl.torch.shards import Shards
 
 
 def labels(batches):
     return [label.tolist() for (label,) in batches]
+
+
+@pytest.mark.parametrize("module", [shard_position, edits])
+def test_the_worked_examples_are_true(module):
+    failed, attempted = doctest.testmod(module)
+    assert attempted and not failed
 
 
 def test_set_epoch_keeps_a_restored_position(tmp_path):
