@@ -23,7 +23,6 @@ from torch.utils.data import IterableDataset, get_worker_info
 from mpidl.base.files.outages import (
     declare_job,
 )
-from mpidl.base.log import logger
 from mpidl.comm import context as job
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
@@ -38,6 +37,8 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError, nearest
 from mpidl.fleet.stopping import stops
+from mpidl.torch.batches.order import order_checks
+from mpidl.torch.batches.resumable import report_lost_order
 from mpidl.torch.shard_dataset import find_channel_axes, read_indices, to_tensors
 from mpidl.torch.shard_position import Progress, ShardPosition
 
@@ -118,7 +119,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         self._loader: Loader | None = None
         self._process = os.getpid()
         self._last_size = 0  # of the last global batch of the epoch in progress
-        self._warnings: set[str] = set()
+        self._lost_orders: dict[int, str] = {}  # the changed settings of a restored epoch
         self._fields: list[str] = []  # if the program has assigned them
 
     def __getstate__(self) -> dict[str, Any]:
@@ -200,6 +201,11 @@ class Shards(IterableDataset):  # type: ignore[misc]
             )
         if not self._fields:
             self._check_order()
+        if changed := self._lost_orders.get(self.epoch):
+            order_checks.append(False)
+            folder = self._reader.folder
+            report_lost_order(f"the epoch of {folder} starts again, because {changed} changed")
+        self._lost_orders = {}
 
     def _check_order(self) -> None:
         """Raise if `for x, y in shards` could exchange a feature and a label without failing."""
@@ -275,11 +281,6 @@ class Shards(IterableDataset):  # type: ignore[misc]
             for step in range(max(first, regular), len(self)):
                 yield read_indices(self._reader, indices[step])
 
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warnings and self._ranks()[0] == 0:
-            self._warnings.add(text)
-            logger.warning(f"Shards of {self._reader.folder}: {text}")
-
     def set_epoch(self, epoch: int) -> None:
         """Select the epoch of the next iteration, like `DistributedSampler.set_epoch`."""
         self._position.set_epoch(epoch)
@@ -293,10 +294,11 @@ class Shards(IterableDataset):  # type: ignore[misc]
         """Restore the result of `state_dict`, also from another number of ranks."""
         self._position.restore(state["epoch"], state["step"])
         self._last_size = state.get("last_size", 0)
+        self._lost_orders = {}
         self._order = {key: state[key] for key in ("blocks", "window") if key in state}
         if changed := [key for key, now in self._settings.items() if state.get(key, now) != now]:
-            if self.step:
-                self._warn_once(f"the epoch starts again, because {', '.join(changed)} changed")
+            if self.step:  # a script that only evaluates the model never reads this epoch
+                self._lost_orders[self.epoch] = ", ".join(changed)
             self._position.restore(self.epoch, 0)
             self._last_size = 0
             self._order = self._initial_order

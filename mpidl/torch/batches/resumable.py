@@ -72,7 +72,7 @@ def count_batches(batches: Iterable[object]) -> int:
         return sys.maxsize
 
 
-def _report_lost_order(text: str) -> None:
+def report_lost_order(text: str) -> None:
     """Raise CheckpointError, unless `State` or a callback will, or the user accepts the restart."""
     if not (order_checks.are_judged or TRIAL.value or ACCEPT_RESTART.value == "1"):
         remedy = f"build the loader as before. To train on anyway, set {ACCEPT_RESTART.name}=1"
@@ -275,7 +275,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             find,
             self._sampler_attributes,
             self._select,
-            _report_lost_order,
+            report_lost_order,
             seed,
             number,
             position,
@@ -372,7 +372,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         else:
             order_checks.append(None if fits or state["finished"] else False)
         if not (fits or state["finished"]):
-            _report_lost_order(
+            report_lost_order(
                 f"the epoch starts again: the loader was saved with {state['layout']} after batch "
                 f"{state['batches']}, but has {self._layout()}"
             )

@@ -7,15 +7,16 @@ import numpy as np
 import pytest
 
 from mpidl.data import LaneSampler, Reader, ShardWriter
-from mpidl.errors import ConfigError
+from mpidl.errors import CheckpointError, ConfigError
 from tests.support.jobs.small_run import write
 
-pytest.importorskip("torch")
-from torch.utils.data import DataLoader
+torch = pytest.importorskip("torch")
+from torch.utils.data import DataLoader  # noqa: E402
 
-from mpidl.torch import State, resumable, shard_position
-from mpidl.torch.resume import edits
-from mpidl.torch.shards import Shards
+from mpidl.torch import State, resumable, shard_position  # noqa: E402
+from mpidl.torch.batches.order import order_checks  # noqa: E402
+from mpidl.torch.resume import edits  # noqa: E402
+from mpidl.torch.shards import Shards  # noqa: E402
 
 
 def labels(batches):
@@ -147,11 +148,39 @@ def test_each_rank_needs_a_sample(data, monkeypatch):
     assert len(labels(Shards(data, 5, drop_last=True))) == 12
 
 
-def test_another_batch_size_restarts_the_epoch(data, capsys):
-    shards = Shards(data, 4)
-    shards.load_state_dict(Shards(data, 8).state_dict() | {"step": 3})
+@pytest.mark.parametrize("change", [{"global_batch": 4}, {"global_batch": 8, "seed": 1}])
+def test_another_order_within_an_epoch_needs_consent(data, monkeypatch, capsys, change):
+    monkeypatch.setattr(order_checks, "are_judged", False)
+    saved = Shards(data, 8).state_dict() | {"step": 3}
+    shards = Shards(data, **change)
+    shards.load_state_dict(saved)  # a script that only evaluates the model does not stop
+    with pytest.raises(CheckpointError, match="MPIDL_ACCEPT_RESTART"):
+        next(iter(shards))
+    shards.set_epoch(1)
+    assert labels(shards)
+    shards.load_state_dict(saved | {"step": 0})
+    assert labels(shards)
+    monkeypatch.setenv("MPIDL_ACCEPT_RESTART", "1")
+    shards.load_state_dict(saved)
     assert sorted(flat(labels(shards))) == list(range(61))
-    assert "global_batch" in capsys.readouterr().err
+    assert capsys.readouterr().err.count(list(change)[-1]) == 1
+
+
+def test_state_does_not_save_over_a_checkpoint_whose_order_is_lost(data, tmp_path):
+    def train(seed):
+        model, shards = torch.nn.Linear(1, 1), Shards(data, 8, seed=seed)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        state = State(tmp_path, model=model, optimizer=optimizer, shards=shards)
+        state.restore()
+        for (label,) in islice(shards, 2):
+            model(label.float()[:, None]).mean().backward()
+            optimizer.step()
+        state.commit()
+
+    train(0)
+    train(0)
+    with pytest.raises(CheckpointError, match="MPIDL_ACCEPT_RESTART"):
+        train(1)
 
 
 def test_reads_stay_within_the_window(data, monkeypatch):
