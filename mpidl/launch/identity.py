@@ -330,6 +330,11 @@ def is_folder_restart(folder: Path) -> bool:
     return is_restart(read_run_record(folder / NAME).command, _current_command())
 
 
+def is_script_changed(folder: Path) -> bool:
+    """Return whether the checkpoints of a folder were written with other code or arguments."""
+    return bool(list_changes(read_run_record(folder / NAME).command, _current_command()))
+
+
 def record_checkpoint(path: Path, step: int) -> None:
     """Add a complete checkpoint to the record of its folder. Call it on one rank."""
     record = path.with_name(NAME)

@@ -39,12 +39,13 @@ from mpidl.data.loading.sampler import automatic_windows
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
+from mpidl.launch.identity import is_script_changed
 from mpidl.launch.observer import observed_step
 from mpidl.launch.verify.history import FingerprintHistory
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, frames, script, sources
 from mpidl.torch.resume.contents import LoopContents, explain_unsavable
-from mpidl.torch.resume.edits import OptimizerEdits
+from mpidl.torch.resume.edits import OptimizerEdits, require_no_undone_edit
 from mpidl.torch.resume.group import gloo_context, is_first_rank, loop_context
 from mpidl.torch.resume.loaders import LoaderStates, reject_random_workers
 from mpidl.torch.resume.loop import LoopAction, ResumableLoop
@@ -121,7 +122,8 @@ class State:
         folder: Directory of the checkpoint files.
         keep: Number of files to keep; 0 keeps all.
         ignore: Names of variables and attributes, such as "counter" or "model.cache", whose changes
-            a restart may lose. Without it, changing state that cannot be saved is an error.
+            a restart may lose. Without it, changing state that cannot be saved is an error, and so
+            is editing an integer attribute of a module between two jobs.
         parts: Objects with `state_dict` and `load_state_dict`, data loaders, random generators and
             plain values. Each becomes an attribute of this object.
 
@@ -175,7 +177,10 @@ class State:
         self._lock = lock = LoopLock()
         optimizers = {name: parts[name] for name in self._contents.optimizers}
         self._edits = OptimizerEdits(optimizers)
+        undone: dict[str, Callable[[], bool]] = {}  # attributes; checked when training begins
+        self._undone = undone
         for optimizer in optimizers.values():
+            optimizer.register_step_pre_hook(lambda *_: require_no_undone_edit(undone))
             optimizer.register_step_pre_hook(lambda *_: lock.before_step())
             optimizer.register_step_pre_hook(lambda *_: loaders.require_no_skip())
         for name, part in parts.items():
@@ -281,6 +286,7 @@ class State:
         try:
             with self._context.fail_together("restoring the variables of the loop"):
                 self._open_loop(loop, source)
+                require_no_undone_edit(self._undone)
             try:
                 yield from loop.run(items, self._before_item, self._after_item)
             except GeneratorExit:
@@ -559,6 +565,11 @@ class State:
         if exists:
             with without_collection():
                 self._load_newest()
+            is_changed = partial(is_script_changed, folder)
+            if self._has_checkpoint is None and context.on_root(
+                is_changed, f"reading {folder}", bool
+            ):
+                self._undone |= self._contents.restored
         self._unsaved.advanced(self._generators())
         self._has_checkpoint = bool(exists)
         return self._has_checkpoint

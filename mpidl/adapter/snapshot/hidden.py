@@ -7,9 +7,10 @@ attributes of submodules and of the objects that they refer to, and changed `req
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
@@ -115,11 +116,12 @@ class Differences:
     """The attributes that the current program initializes differently from the saved module.
 
     Attributes:
-        restored: Names of the attributes that were set to their saved values.
+        restored: The attributes that were set to their saved values, each with a function that
+            returns whether it still has that value.
         kept: Names of the attributes that keep the values set by the current program.
     """
 
-    restored: list[str] = field(default_factory=list)
+    restored: dict[str, Callable[[], bool]] = field(default_factory=dict)
     kept: list[str] = field(default_factory=list)
 
 
@@ -186,7 +188,9 @@ class HiddenState:
             return type(initial.value) is not type(value) and not callable(value)
         return initial.value is not value and (is_function_or_class(value) or not callable(value))
 
-    def restore(self, saved: dict[str, Any], *, same_ranks: bool) -> Differences:
+    def restore(
+        self, saved: dict[str, Any], *, same_ranks: bool, settings: Collection[str] = ()
+    ) -> Differences:
         """Apply the result of `capture`; call it before `load_state_dict`.
 
         Tensors, arrays and numeric attributes of modules are restored even if training has not
@@ -197,6 +201,7 @@ class HiddenState:
             same_ranks: Whether the world size is the same as when the state was saved. If not,
                 unchanged integers also keep their current values, because they may be the rank or
                 the world size.
+            settings: Dotted names of numeric attributes that are known not to be drawn.
         """
         scan, differences = _Scan(self._module, self._path, self._ignored), Differences()
         for place, (replaced, value, outline) in saved["values"].items():
@@ -212,7 +217,10 @@ class HiddenState:
                 else:
                     if is_a(holder.owner, torch.nn.Module) and _may_be_drawn(value, same_ranks):
                         if _outline(value) == outline != _outline(present):
-                            differences.restored.append(name)
+                            if name in settings:
+                                continue
+                            is_unchanged = partial(_holds, holder.owner, place[1], outline)
+                            differences.restored[name] = is_unchanged
                         outline = None
                     holder.assign(place[1], _merge(name, present, value, outline, differences.kept))
             except LookupError:
@@ -227,6 +235,10 @@ class HiddenState:
             if name in saved["trainable"]:
                 tensor.requires_grad = saved["trainable"][name]
         return differences
+
+
+def _holds(module: object, key: str, outline: object) -> bool:
+    return bool(_outline(vars(module).get(key)) == outline)
 
 
 def _may_be_drawn(value: Any, same_ranks: bool) -> bool:

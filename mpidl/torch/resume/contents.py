@@ -145,6 +145,7 @@ class LoopContents:
         values: The initial values of the remaining arguments of `State`, by name.
         modules: The PyTorch modules among `parts`.
         optimizers: The `OptimizerExtras` of each PyTorch optimizer among `parts`.
+        restored: `Differences.restored` of all modules, at the latest restore.
     """
 
     def __init__(
@@ -181,6 +182,7 @@ class LoopContents:
         initial = {name: attributes_of(self.values[name]) for name in self._custom_generators}
         initial |= self._part_states()
         self._known = KnownCode([self.values, *initial.values()])
+        self.restored: dict[str, Callable[[], bool]] = {}
         self._warn = warn
         self._ignored = ignored
 
@@ -291,6 +293,7 @@ class LoopContents:
     ) -> None:
         """Load the result of `capture` into the objects, and its plain values into `current`."""
         device = current_gpu()
+        self.restored = {}
 
         def decode(name: str, device: Any = device) -> Any:
             tree = codec.decode_parts(entries[name], name, self._known, device)
@@ -345,11 +348,12 @@ class LoopContents:
                     current[name] = restore_item(current[name], tree)
 
     def _restore_hidden(self, hidden: HiddenState, saved: Any, same_ranks: bool) -> None:
-        differences = hidden.restore(saved, same_ranks=same_ranks)
+        differences = hidden.restore(saved, same_ranks=same_ranks, settings=self._ignored)
+        self.restored |= differences.restored
         if differences.restored:
             self._warn(
                 f"restored {list_names(differences.restored)}, which this program had set to other "
-                "values. To change them, assign them after restore()"
+                "values. To keep those values, name the attributes in the argument ignore"
             )
         if differences.kept:
             self._warn(

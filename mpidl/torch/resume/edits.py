@@ -1,4 +1,4 @@
-"""Applies the optimizer values that a script has edited since its checkpoint was written.
+"""Keeps a restore from silently undoing what a script has edited since its checkpoint.
 
 A restore replaces all values of an optimizer, and would thereby undo an edit. To find the edits,
 each value is known in three versions:
@@ -24,11 +24,14 @@ script has edited two values, and training had halved the learning rate:
     >>> second.step()  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     mpidl.errors.ConfigError: ...sets lr of sgd to 0.2, but the restored schedule overrides it...
+
+A module's numeric attribute is never replaced in this way, because `__init__` may have drawn it at
+random. `require_no_undone_edit` leaves that decision to the user.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -39,6 +42,23 @@ from mpidl.base.usercode.inspection import plain_scalar
 from mpidl.errors import ConfigError
 
 Values = dict[str, list[float]]  # a number, or a tuple such as `betas`, by its label
+
+
+def require_no_undone_edit(restored: dict[str, Callable[[], bool]], owner: str = "State") -> None:
+    """Raise if an edited script would train with the checkpoint's value of a module's attribute.
+
+    Args:
+        restored: `Differences.restored`. It is emptied, since training may change the attributes.
+    """
+    names = [name for name, has_saved_value in restored.items() if has_saved_value()]
+    restored.clear()
+    if names and ACCEPT_RESTART.value != "1":
+        raise ConfigError(
+            f"the script has changed, and gives {names[0]} another value than the checkpoint has",
+            where="mpidl.torch",
+            remedy=f'to use the new value, pass ignore=["{names[0]}"] to {owner}. To continue '
+            f"with the saved value, set {ACCEPT_RESTART.name}=1",
+        )
 
 
 def _places(name: str, optimizer: Optimizer) -> Iterator[tuple[str, dict[str, Any], str]]:

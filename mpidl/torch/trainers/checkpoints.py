@@ -31,7 +31,7 @@ from mpidl.base.log import logger
 from mpidl.base.patches.workers import shield_workers
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import STOPPED, CheckpointError, ConfigError, MpidlError
-from mpidl.launch.identity import check_identity, record_checkpoint
+from mpidl.launch.identity import check_identity, is_script_changed, record_checkpoint
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.verification import LoopVerification, NanWatch
 from mpidl.torch.trainers.damage import is_library_file_damaged, is_rank_file_damaged
@@ -62,6 +62,7 @@ class TrainerCheckpoints(ExitStack[bool | None]):
 
     Attributes:
         dropped: The parts of the checkpoint that the library has not restored.
+        is_edited: Whether the checkpoints were written with other code or arguments.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         self.rank: int = c10d.get_rank() if is_distributed else 0
         self.size: int = c10d.get_world_size() if is_distributed else 1
         self._check_identity()
+        self.is_edited = self._any_rank(self.rank == 0 and is_script_changed(folder))[0]
         shield_workers()
         self._signals = self.enter_context(StopRequest.installed())
         # The folder itself may get a model's config.json, as from `Trainer.save_model`.

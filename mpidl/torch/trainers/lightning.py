@@ -272,7 +272,7 @@ class LightningFit:
             trainer.lightning_module.get_parameter(name).grad = gradient
         if self._loaded is not None:
             self._loaded.put_back(saved.get("parameters"))
-        local.restore(saved["local"])
+        local.restore(saved["local"], is_edited=self.checkpoints.is_edited)
 
     def _save(self, state: dict[str, Any]) -> None:
         trainer, checkpoints, step = self._trainer, self.checkpoints, self._trainer.global_step

@@ -16,6 +16,7 @@ from mpidl.launch.verify.fingerprints import PendingDigest
 from mpidl.torch.batches.resumable import resumable
 from mpidl.torch.resume import sources
 from mpidl.torch.resume.contents import require_saved
+from mpidl.torch.resume.edits import require_no_undone_edit
 
 
 class LocalState:
@@ -51,9 +52,15 @@ class LocalState:
             "modes": {name: part.training for name, part in self._module.named_modules()},
         }
 
-    def restore(self, saved: dict[str, Any]) -> None:
-        """Apply the result of `capture`, after the library has loaded the weights."""
-        differences = self._hidden.restore(saved["hidden"], same_ranks=True)
+    def restore(self, saved: dict[str, Any], *, is_edited: bool) -> None:
+        """Apply the result of `capture`, after the library has loaded the weights.
+
+        Args:
+            is_edited: Whether the script has other code or arguments than the one that has saved.
+        """
+        differences = self._hidden.restore(saved["hidden"], same_ranks=True, settings=self._exempt)
+        if is_edited:
+            require_no_undone_edit(dict(differences.restored), "the callback")
         if differences.restored:
             self._warn(f"restored {list_names(differences.restored)} from the checkpoint")
         with torch.no_grad():

@@ -127,7 +127,7 @@ class TransformersHooks:
     def _next_batches(self, original: Method, batches: Any, *args: Any, **kwargs: Any) -> Any:
         """Read the batches of a step from the copy of the loader, if it is at the right place."""
         if self._saved is not None:
-            self._local.restore(self._saved["local"])
+            self._local.restore(self._saved["local"], is_edited=self._checkpoints.is_edited)
             self._saved = None
         if self._has_ended:
             return [], None

@@ -10,7 +10,9 @@ import pytest
 
 import mpidl
 from mpidl.cli.main import main
-from mpidl.errors import CheckpointError
+from mpidl.errors import CheckpointError, ConfigError
+from mpidl.launch import identity
+from tests.support.pytorch.restarts import restart  # noqa: F401
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
@@ -71,9 +73,9 @@ def test_a_resumed_run_has_every_kind(settings, capfd):
 
 
 def test_state_restores_every_kind(capfd):
-    for restart in range(2):
+    for job in range(2):
         state = hvd.State("state", model=Net())
-        assert state.restore() == bool(restart)
+        assert state.restore() == bool(job)
         outputs = advanced(2, state.model).eval()(X)
         state.commit()
         del state
@@ -169,6 +171,54 @@ def test_an_edited_rate_is_kept_and_a_drawn_one_is_restored():
     drawn = state.model.drawn
     state = build(0.25)
     assert state.restore() and (state.model.p, state.model.drawn) == (0.25, drawn)
+
+
+@pytest.mark.usefixtures("restart")
+@pytest.mark.parametrize("uses_loop", [False, True])
+@pytest.mark.parametrize("answer", ["none", "same code", "ignore", "accept", "assign"])
+def test_an_attribute_that_an_edited_script_changes_needs_a_decision(
+    monkeypatch, answer, uses_loop
+):
+    def train(code, top, epochs, assigns=False, **options):
+        identity.identify_process(["train.py"], {"train.py": code})
+        model = torch.nn.Linear(1, 1)
+        model.top = top
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        options |= {} if uses_loop else {"optimizer": optimizer}
+        state = hvd.State("state", model=model, **options)
+        state.restore()
+        if assigns:
+            model.top = top
+        for _ in state.loop(range(epochs)) if uses_loop else [0]:
+            optimizer.step()
+        state.commit()
+        return model.top
+
+    monkeypatch.setattr(identity, "_command", None)
+    monkeypatch.setattr(identity, "_recorded", set())
+    train(b"top = 3", 3, 1)
+    monkeypatch.setenv("MPIDL_ACCEPT_RESTART", str(int(answer == "accept")))
+    if answer == "none":
+        with pytest.raises(ConfigError, match=r'ignore=\["model.top"\]'):
+            train(b"top = 5", 5, 2)
+    else:
+        code = b"top = 3" if answer == "same code" else b"top = 5"  # then it may be a random draw
+        top = train(code, 5, 2, answer == "assign", ignore=["model.top"] * (answer == "ignore"))
+        assert top == (5 if answer in ("ignore", "assign") else 3)
+
+
+def test_a_callback_stops_for_an_edited_attribute():
+    def restore(ignore, is_edited):
+        module.top = 5
+        LocalState(module, print, ignore).restore(saved, is_edited=is_edited)
+        return module.top
+
+    module = torch.nn.Identity()
+    module.top = 3
+    saved = LocalState(module, print, ()).capture()
+    assert (restore((), False), restore("model.top", True)) == (3, 5)
+    with pytest.raises(ConfigError, match=r"model\.top"):
+        restore((), True)
 
 
 @pytest.mark.ci
