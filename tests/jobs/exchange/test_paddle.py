@@ -25,10 +25,10 @@ SCRIPTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_launch_warns_of_independent_copies(name, tmp_path):
+def test_launch_reports_independent_copies(name, tmp_path):
     require("paddle")
     (tmp_path / "train.py").write_text(SCRIPTS[name])
     words = "mpidl", "launch", "--run-dir", str(tmp_path / "run"), str(tmp_path / "train.py")
     job = finish(start(2, "python", "-m", *words))
-    assert job.status == 0, job.err
-    assert job.err.count("independent copy") == (name != "ported"), job.err
+    assert bool(job.status) == (name == "unchanged"), job.err
+    assert ("independent copy" in job.err) == (name != "ported"), job.err

@@ -1,10 +1,12 @@
 """The advice for ranks that do not communicate follows from what the script has imported."""
 
 import sys
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
+from mpidl.errors import ConfigError
 from mpidl.launch import paddle, remedies
 
 pytest.importorskip("torch")
@@ -84,9 +86,9 @@ def test_the_advice_names_the_imported_library(name, start, modules):
 
 
 @pytest.mark.parametrize("has_trainers", [False, True])
-def test_only_an_unported_paddle_script_is_warned(has_trainers, modules, monkeypatch):
+def test_an_unported_paddle_script_stops_or_is_warned(has_trainers, modules, monkeypatch):
     warned = []
-    monkeypatch.setattr(paddle, "_warn", warned.append)
+    monkeypatch.setattr(paddle.logger, "warning", warned.append)
     monkeypatch.setattr(paddle, "INIT_PARALLEL_ENV", hook := Hook())
     monkeypatch.setattr(
         paddle, "os", SimpleNamespace(environ=["PADDLE_TRAINERS_NUM"] * has_trainers)
@@ -94,9 +96,12 @@ def test_only_an_unported_paddle_script_is_warned(has_trainers, modules, monkeyp
     for name in ("paddle", "paddle.distributed"):
         modules[name] = 1
         paddle.watch_paddle(7)
-        hook.function(a=2)
+        stops = name == "paddle.distributed" and not has_trainers
+        with pytest.raises(ConfigError, match="7 ranks") if stops else nullcontext():
+            hook.function(a=2)
         for ranks in (1, 2):
             paddle.warn_if_unconnected(ranks)
     modules["mpidl.collectives"] = 1
     paddle.warn_if_unconnected(3)
-    assert warned == ([] if has_trainers else [7, 2]) and hook.calls == [((), {"a": 2})] * 2
+    assert ["2 ranks" in text for text in warned] == ([] if has_trainers else [True])
+    assert hook.calls == [((), {"a": 2})] * (1 + has_trainers)
