@@ -413,10 +413,11 @@ class ModuleBlueprint:
 
     def check_new_run(self) -> None:
         """Raise `ConfigError` if the module would train another function than in plain PyTorch."""
-        if self._aliases:
+        changing = {name for trial in self.trials.values() for name in trial.effects.written}
+        if aliases := self._aliases or [name for name in self._overlapping if name in changing]:
             raise ConfigError(
-                f"{list_names(self._aliases)} share memory with a parameter in __init__, but "
-                "would not follow it in training",
+                f"{list_names(aliases)} share memory with a parameter or a changing buffer in "
+                "__init__, but would not follow it in training",
                 where=self.title,
                 setting="model.name",
                 remedy="assign the same Parameter object to tie weights, take views in forward, or "

@@ -24,12 +24,14 @@ class Effects:
 
     Attributes:
         advancing: State that each training pass changes and that the results can depend on.
+        written: The part of `advancing` that is changed in place, and not assigned.
         harmless: Batch norm statistics, caches and records of intermediate results.
         resized: Buffers whose shape changed.
         has_changes: Whether anything but batch norm statistics changed.
     """
 
     advancing: tuple[str, ...] = ()
+    written: frozenset[str] = frozenset()
     harmless: frozenset[str] = frozenset()
     resized: frozenset[str] = frozenset()
     has_changes: bool = False
@@ -101,6 +103,7 @@ class EffectProbe:
         shapes = {name: buffer.shape for name, buffer in self._module.named_buffers()}
         return Effects(
             advancing=tuple(map(display_name, advancing)),
+            written=frozenset(map(display_name, {*advancing} - {*assigned})),
             harmless=frozenset(map(display_name, {*changed, *assigned, *norms} - {*advancing})),
             resized=frozenset(n for n, shape in self._shapes.items() if shapes.get(n) != shape),
             has_changes=bool(changed),

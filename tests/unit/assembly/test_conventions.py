@@ -247,6 +247,11 @@ def test_saved_layers_give_their_own_probabilities(log):
         ("b.weight = torch.nn.Parameter(self.a.weight.data)", "z + w", "model.name"),
         ("register_buffer('tied', self.a.bias.detach())", "z + self.tied", "model.name"),
         (
+            "register_buffer('all', torch.zeros(4)); self.register_buffer('part', self.all[:2])",
+            "z + self.all.add_(1)[0] * self.part.clone()",
+            "model.name",
+        ),
+        (
             "register_buffer('top', torch.zeros(()))",
             "z / self.top.clamp_(min=x.max()).clone()",
             "train.per_rank_state",
