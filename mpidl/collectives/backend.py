@@ -43,8 +43,8 @@ def create_ops_together(
         name: A value of `backend.name`.
         tf32: Whether GPU matmuls may use TF32.
         pytorch: Whether the model is computed by PyTorch. If None, `name` decides.
-        will_train: Whether allocated GPUs that CuPy cannot use are an error now, and not only in
-            the first training pass.
+        will_train: Whether allocated GPUs that are unusable are an error now, and not only in the
+            first training pass.
 
     Raises:
         BackendError: On all ranks, if a GPU was requested and a rank cannot use one.

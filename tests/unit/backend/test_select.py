@@ -245,6 +245,15 @@ def test_unusable_allocated_gpus_allow_inference_but_no_training(monkeypatch):
     assert "MPIDL_BACKEND=numpy" in caught.value.remedy
 
 
+@pytest.mark.parametrize("variable", ["SLURM_JOB_GPUS", "CUDA_VISIBLE_DEVICES"])
+def test_a_pytorch_module_does_not_train_beside_allocated_gpus(variable, monkeypatch):
+    pytest.importorskip("torch")
+    monkeypatch.setenv(variable, "0")
+    error = select.find_training_error([select.choose("auto", pytorch=True)])
+    assert (error is not None) == (variable == "SLURM_JOB_GPUS")
+    assert select.find_training_error([select.choose("numpy", pytorch=True)]) is None
+
+
 @pytest.mark.parametrize("case", ["selected", "workstation", "AMD"])
 def test_other_idle_gpus_allow_training_on_the_cpu(case, monkeypatch):
     problem(monkeypatch, "no driver")
