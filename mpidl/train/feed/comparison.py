@@ -98,14 +98,16 @@ def compare_with_checkpoint(
     stored: Mapping[str, list[SampleHash]],
     *,
     accepts_changes: bool,
-) -> None:
-    """Compare the samples of each dataset with those that a checkpoint recorded.
+) -> set[str]:
+    """Return the splits whose samples differ from those that a checkpoint recorded, and warn.
 
     Raises:
         DataError: The training samples differ, and changes are not accepted; on all ranks.
     """
+    changed = set()
     for split, samples in hashes.items():
         if count := count_differences(stored.get(split, ()), samples):
+            changed.add(split)
             what = (
                 f"data.{split} has changed since the checkpoint: {count} of {len(samples)} "
                 "compared samples differ"
@@ -117,3 +119,4 @@ def compare_with_checkpoint(
                 )
                 raise DataError(what, setting="data.train", remedy=remedy, agreed=True)
             logger.routed_warning(f"{what}, and the run continues with the new ones")
+    return changed

@@ -30,6 +30,14 @@ def make(size=16, unused=0):
     scale = int(os.environ["SAMPLE_SCALE"])
     return [(np.float32([index * scale, 1, 2]), index % 3) for index in range(size)]
 """
+HELD_OUT = """
+import os
+import numpy as np
+
+def make():
+    shift = int(os.environ["HELD_OUT_SHIFT"])
+    return [(np.float32([index + shift, 3, 4]), index % 3) for index in range(8)]
+"""
 NET = """
 from pathlib import Path
 import torch
@@ -74,6 +82,18 @@ def test_changes_of_a_custom_dataset_are_reported_or_refused(monkeypatch):
             assert ("samples differ" in trainer.said) == (scale == "2")
     train(f"{settings} privacy.clip=1 privacy.noise=1 privacy.sampling=shuffle", overwrite=True)
     assert not read_meta(1).sample_hashes
+
+
+def test_other_validation_samples_restart_the_selection_of_the_best_model(monkeypatch):
+    Path("held_out.py").write_text(HELD_OUT)
+    settings = "data={train='samples.py:make',validation='held_out.py:make',mean=0.0,std=1.0}"
+    monkeypatch.setenv("SAMPLE_SCALE", "1")
+    monkeypatch.setenv("HELD_OUT_SHIFT", "0")
+    train(f"{settings} train.epochs=1", overwrite=True)
+    for shift in "01":
+        monkeypatch.setenv("HELD_OUT_SHIFT", shift)
+        with prepared(settings) as trainer:
+            assert (trainer.position.best_score is None) == (shift == "1")
 
 
 def test_changes_around_a_custom_step_are_reported_or_refused(capsys, monkeypatch):
