@@ -180,6 +180,11 @@ class Saver:
         data = replace_fields(data, order=order, read_bytes=read_bytes)
         self.config = replace_fields(self.config, data=data)
 
+    @property
+    def began_in_this_release(self) -> bool:
+        """Whether this release of mpidl has started the run."""
+        return all(job.environment.get("mpidl") == mpidl.__version__ for job in self._origins[:1])
+
     def is_current(self, position: Position) -> bool:
         """Return whether the newest checkpoint includes the current step and its evaluation."""
         return self._current == (position.step, position.evaluated) and not self.files.has_failed

@@ -56,6 +56,22 @@ class Centered(nn.Linear):
         if self.training and x.min() > 2:
             self.center.lerp_(x.mean(0), 0.1)
         return super().forward(x - self.center)
+
+class LatePeak(nn.Linear):
+    def __init__(self):
+        super().__init__(3, 1)
+        self.register_buffer("peak", torch.ones(()))
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += self.training
+        if self.training and self.calls > 5:
+            self.peak.lerp_(x.max(), 0.5)
+        return super().forward(x / self.peak.clone())
+
+class Spectral(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.utils.spectral_norm(nn.Linear(3, 3)), nn.Linear(3, 1))
 """
 X = np.random.default_rng(0).random((32, 3), np.float32) + 3
 
@@ -67,12 +83,12 @@ def fit(context, tmp_path, monkeypatch):
         Path("net.py").write_text(CODE)
     context.barrier()
 
-    def run(name, output="run", model=None, **settings):
+    def run(name, output="run", model=None, epochs=1, rows=32, **settings):
         mpidl.fit(
-            *(X, np.sin(X[:, :1])),
+            *(X[:rows], np.sin(X[:rows, :1])),
             model={"name": f"net.py:{name}", **(model or {})},
             output=output,
-            epochs=1,
+            epochs=epochs,
             batch_size=8,
             validation=0,
             verbose=False,
@@ -105,3 +121,25 @@ def test_a_buffer_that_follows_the_samples_stops_in_the_first_steps(fit):
     with raises(ConfigError, setting="train.per_rank_state", match="center"):
         fit("Centered")
     fit("Centered", train={"per_rank_state": True})
+
+
+@pytest.mark.parametrize(("every", "saved"), [(0, 8), (3, 6)])
+def test_a_buffer_that_follows_the_samples_later_stops_after_a_checkpoint(fit, every, saved):
+    settings = {"epochs": 4, "checkpoint": {"every_steps": every}}
+    with raises(ConfigError, setting="train.per_rank_state", match="peak"):
+        fit("LatePeak", **settings)
+    assert read_checkpoint(max(Path("run").glob("checkpoints/step-*.h5"))).meta.step == saved
+    with raises(ConfigError, setting="train.per_rank_state"):
+        fit("LatePeak", resume=True, **settings)
+    assert fit("LatePeak", resume=True, train={"per_rank_state": True}, **settings).meta.step == 16
+
+
+def test_a_run_of_an_earlier_release_continues_with_such_a_buffer(fit, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(mpidl, "__version__", "0.15.0")
+        fit("LatePeak")
+    assert fit("LatePeak", epochs=3, resume=True).meta.step == 12
+
+
+def test_a_rank_without_samples_in_the_last_batch_causes_no_stop(fit):
+    assert fit("Spectral", epochs=2, rows=25).meta.step == 8
