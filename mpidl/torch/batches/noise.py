@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from mpidl import distributed as dist
+from mpidl.base.log import logger
 from mpidl.base.usercode import generators
 from mpidl.base.usercode.inspection import is_a
 from mpidl.errors import ConfigError
@@ -59,7 +60,12 @@ class NoiseWatch:
 
     def __init__(self) -> None:
         self._by_path: generators.Generators = {}
-        self._states: dict[str, Any] = {}
+        self._captured: list[tuple[str, Any, dict[str, Any]]] = []  # path, generator and state
+        self._reported: set[str] = set()
+
+    def clear(self) -> None:
+        """Watch no generator until the next `capture`."""
+        self._captured = []
 
     def capture(self, *, searches: bool) -> None:
         """Copy the states of the generators before a step, after looking for them if `searches`."""
@@ -75,18 +81,36 @@ class NoiseWatch:
                 for path, generator in generators.find(variables).items()
                 if generators.can_create(generator) and generator not in loading
             }
-        self._states = generators.capture(self._by_path)
+        states = generators.capture(self._by_path)
+        self._captured = [(path, self._by_path[path], state) for path, state in states.items()]
 
     def list_drawn(self, samples: int) -> tuple[tuple[str, int], ...]:
         """Return the path and first number of each generator that has drawn `samples` or more."""
         drawn = []
-        for path, state in self._states.items():
+        for path, generator, state in self._captured:
             earlier = _peek(state, max(samples, _FEW_DRAWS))
-            if earlier and _peek(generators.state_of(self._by_path[path]), 1)[0] not in earlier:
+            if earlier and _peek(generators.state_of(generator), 1)[0] not in earlier:
                 drawn.append((path, earlier[0]))
-        self._by_path.clear()
-        self._states.clear()
         return tuple(drawn)
+
+    def report_equal(self, drawn: list[tuple[str, int]], *, stops: bool) -> None:
+        """Raise or warn if the joined results of the ranks' `list_drawn` repeat an entry."""
+        for (path, _), ranks in Counter(drawn).items():
+            if ranks > 1 and (stops or path not in self._reported):
+                error = ConfigError(
+                    f"the generator {path} draws the same numbers on {ranks} ranks, so their "
+                    "samples get the same noise",
+                    where="use_all_ranks",
+                    remedy="add mpidl.torch.rank() to its seed, or use the global generators. If "
+                    "the ranks must share these numbers, create the generator in each step, as in "
+                    "default_rng(step)",
+                    agreed=True,
+                )
+                if stops:
+                    raise error
+                self._reported.add(path)
+                if dist.rank() == 0:
+                    logger.warning(str(error))
 
 
 def _peek(state: dict[str, Any], count: int) -> list[int]:
@@ -105,21 +129,6 @@ def _peek(state: dict[str, Any], count: int) -> list[int]:
         case "numpy-legacy":
             return list(generator.randint(2**32, size=2 * count, dtype=np.uint32).tolist())
     return []
-
-
-def reject_equal_noise(drawn: list[tuple[str, int]]) -> None:
-    """Raise if two ranks have an equal entry, given the joined results of `list_drawn`."""
-    for (path, _), ranks in Counter(drawn).items():
-        if ranks > 1:
-            raise ConfigError(
-                f"the generator {path} draws the same numbers on {ranks} ranks, so their samples "
-                "would get the same noise",
-                where="use_all_ranks",
-                remedy="add mpidl.torch.rank() to its seed, or use the global generators. If the "
-                "ranks must share these numbers, create the generator in each step, as in "
-                "default_rng(step)",
-                agreed=True,
-            )
 
 
 def _digests() -> dict[str, str]:

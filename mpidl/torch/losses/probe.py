@@ -64,7 +64,6 @@ class TermProbe(NamedTuple):
         constants: For each tensor without a gradient that applies to all samples alike, by its
             place in the graph, a checksum. It differs between the ranks for a batch statistic.
         has_local_norm: Whether the loss has a batch norm with the statistics of this rank.
-        noise: The result of `NoiseWatch.list_drawn`.
     """
 
     fingerprint: Fingerprint
@@ -72,7 +71,6 @@ class TermProbe(NamedTuple):
     pairs: dict[int, int]
     constants: dict[str, int]
     has_local_norm: bool = False
-    noise: tuple[tuple[str, int], ...] = ()
 
 
 def _is_local(fingerprints: Iterable[Fingerprint]) -> bool:

@@ -22,7 +22,7 @@ from mpidl.distributed.groups import world
 from mpidl.distributed.negotiation import CallRequest, negotiator_of, synchronize_ranks
 from mpidl.errors import ConfigError
 from mpidl.sync.consistency import is_check_due
-from mpidl.torch.batches.noise import NoiseWatch, reject_equal_noise
+from mpidl.torch.batches.noise import NoiseWatch
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients.replica import find_hooked_parameters, run_hooks_afterwards
 from mpidl.torch.gradients.tracking import owner_of
@@ -47,6 +47,7 @@ from mpidl.torch.losses.terms import LossTerm, find_terms
 _CALL = "backward"
 _REMEDY = "each backward pass must reach the same modules on all ranks"
 _STATISTIC_PASSES = 8  # in which constants are compared; two ranks may have equal counts by chance
+_NOISE_BATCHES = 8  # in which equal noise is an error; the loop may have saved nothing later on
 _noise = NoiseWatch()  # outside the loader, in which `State` would find the script's generators
 
 
@@ -63,6 +64,8 @@ class LossReview:
         self._is_synchronized = True
         self._scaler = TermScaler()
         self._passes = 0
+        self._batches = 0  # the earlier ones that had a backward pass
+        self._has_pass = False  # in the current batch
         self._probes = 0  # unlike the passes, also equal on ranks that have waited in `join`
         self._probes_again = False
         self._differed = False  # then the next summaries are gathered without being compared first
@@ -82,15 +85,21 @@ class LossReview:
         """Review the backward passes from now on."""
         LossReview.current = self
         batch_weights.loss_scale = 1.0
+        _noise.clear()
         self._repeated = None
         if dist.size() > 1:
             _wrap_backward()
 
     def begin_batch(self, *, is_first: bool) -> None:
-        """Note the states of the script's generators, until the first backward pass."""
-        is_probed = LossReview.current is self and self._scaler.declaration != "per_rank"
-        if is_probed and not self._passes and dist.size() > 1:
-            _noise.capture(searches=is_first)
+        """Note the states of the script's generators in the first batches, and after 8, 16, ..."""
+        if LossReview.current is not self or self._scaler.declaration == "per_rank":
+            return
+        self._batches += self._has_pass
+        if dist.size() > 1 and (self._batches < _NOISE_BATCHES or self._batches.bit_count() == 1):
+            _noise.capture(searches=is_first or self._has_pass)
+        else:
+            _noise.clear()
+        self._has_pass = False
 
     def prepare(self, losses: list[Tensor], hooks: ExitStack) -> None:
         """Scale the terms of the losses until `hooks` is closed. Collective."""
@@ -111,6 +120,9 @@ class LossReview:
         terms = [term for loss in losses for term in find_terms(loss.grad_fn, samples)]
         reader = TermReader(terms, samples, dist.size(), batch_weights.calls)
         summary = LossSummary(samples, batch_weights.weight, tuple(map(reader.summarize, terms)))
+        if samples and (noise := _noise.list_drawn(samples)):
+            summary = summary._replace(noise=noise, is_noise_late=self._batches >= _NOISE_BATCHES)
+        self._has_pass = True
         self._passes += 1
         is_mean = all(term.reduction == "mean" for term in terms)
         # A batch of equal samples makes a term look like a penalty. For a plain mean, that is moot.
@@ -120,8 +132,7 @@ class LossReview:
         if self._probes_again:
             self._local_terms.clear()
             self._repeated = None
-        noise = _noise.list_drawn(samples) if self._passes == 1 else ()
-        scales = self._agree(summary, partial(_probe_terms, terms, summary, losses[0], noise))
+        scales = self._agree(summary, partial(_probe_terms, terms, summary, losses[0]))
         batch_weights.is_counted = all(term.reduction != "custom" for term in terms)
         by_node = {}
         for position, scale in scales.items():
@@ -160,6 +171,8 @@ class LossReview:
     def _scale(
         self, losses: list[LossSummary], probe: Callable[[], list[TermProbe]]
     ) -> dict[int, Scale]:
+        is_late = any(loss.is_noise_late for loss in losses)
+        _noise.report_equal([item for loss in losses for item in loss.noise], stops=not is_late)
         structures = [hash(tuple(term.signature for term in loss.terms)) for loss in losses]
         terms = [
             RankTerm(rank, position, term)
@@ -205,7 +218,6 @@ class LossReview:
                 "module; or pass synchronized=False to use_all_ranks",
                 agreed=True,
             )
-        reject_equal_noise([item for each in probes for probe in each[:1] for item in probe.noise])
         prints = [{probe.fingerprint for probe in of_rank} for of_rank in probes]
         by_key: dict[tuple[str, int], list[TermProbe]] = {}
         seen: dict[tuple[int, str], int] = {}
@@ -231,9 +243,7 @@ class LossReview:
         self._local_terms |= local
 
 
-def _probe_terms(
-    terms: list[LossTerm], summary: LossSummary, loss: Tensor, noise: tuple[tuple[str, int], ...]
-) -> list[TermProbe]:
+def _probe_terms(terms: list[LossTerm], summary: LossSummary, loss: Tensor) -> list[TermProbe]:
     for term, summarized in zip(terms, summary.terms, strict=True):
         if summarized.kind == "sum":  # none of its factors is a count
             term.inner_factors.clear()
@@ -242,7 +252,7 @@ def _probe_terms(
     addresses = {tensor.untyped_storage().data_ptr() for tensor in tensors}
     probes = [probe_term(term, summary.samples, addresses, loss) for term in terms]
     is_local = has_local_norm([term.node for term in terms])
-    return [probe._replace(has_local_norm=is_local, noise=noise) for probe in probes]
+    return [probe._replace(has_local_norm=is_local) for probe in probes]
 
 
 def _check_products(loss: LossSummary, scales: dict[int, Scale]) -> None:

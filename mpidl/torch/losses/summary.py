@@ -53,11 +53,15 @@ class LossSummary(NamedTuple):
     Attributes:
         samples: The rank's part of the batch; 0 if that is not known.
         weight: The factor that the rank's gradients get in their average.
+        noise: The result of `NoiseWatch.list_drawn`.
+        is_noise_late: Whether there is such noise, and a stop would discard finished training.
     """
 
     samples: int
     weight: float
     terms: tuple[TermSummary, ...]
+    noise: tuple[tuple[str, int], ...] = ()
+    is_noise_late: bool = False
 
 
 class TermReader:

@@ -1,11 +1,13 @@
 """A loss under `use_all_ranks` has the gradient of one process, or stops with an exact remedy."""
 
 import random
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
 
 import mpidl
+from mpidl.base.log import logger
 from mpidl.errors import ConfigError, NumericsError
 from tests.support.raising import raises
 
@@ -309,6 +311,24 @@ def test_equal_noise_stops_but_a_common_decision_does_not(kind):
     with raises(ConfigError, match="same noise"):
         run(0, 12)
     assert len(run(0, 1)) == len(run(hvd.rank(), 12)) == 2
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("first", [0, 5, 10])
+def test_equal_noise_that_starts_later_is_reported(first, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(logger, "warning", warnings.append)
+    rng = np.random.default_rng(0)
+    module = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(module.parameters(), 0.01)
+    loader = hvd.use_all_ranks(module, optimizer, DataLoader(torch.rand(96, 1), 24), quiet=False)
+    with raises(ConfigError, match="same noise") if first < 8 else nullcontext():
+        for step, x in enumerate(x for _ in range(9) for x in loader):
+            module(x).mean().backward()
+            if step >= first:  # in a second backward pass, as in a GAN
+                module(x + torch.tensor(rng.normal(size=x.shape)).float()).mean().backward()
+            optimizer.step()
+    assert sum("same noise" in text for text in warnings) == (first >= 8 and hvd.rank() == 0)
 
 
 @pytest.mark.ranks(2, 3)
