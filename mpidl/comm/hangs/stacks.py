@@ -27,6 +27,7 @@ PASSIVE_FUNCTIONS = (
     "mpidl.launch.process.logs:_Tee._follow",
     "mpidl.launch.process.warning:WarningWatch._run",
     "mpidl.report.tensorboard:TensorBoardThread.run",
+    "mpidl.torch.backend.store:_serve_requests",
     "multiprocessing.queues:Queue._feed",
     "tqdm._monitor:TMonitor.run",
 )
