@@ -2,7 +2,7 @@
 
 A program does not only run whole loops. It also takes a single batch to see its shapes, which is a
 *look*, and it leaves loops with `break`. The position that it leaves behind is in one of four
-states, the members of `Progress`. This shuffled dataset has three batches per epoch:
+states, the members of `PositionState`. This shuffled dataset has three batches per epoch:
 
     >>> position = ShardPosition(steps=3, shuffle=True)
     >>> def take(count):  # as in list(islice(shards, count))
@@ -11,7 +11,7 @@ states, the members of `Progress`. This shuffled dataset has three batches per e
     ...     while len(batches) < count:
     ...         position.confirm(batches[-1])
     ...         batches.append(position.advance())
-    ...     return batches, position.progress.name
+    ...     return batches, position.state.name
     >>> take(1)  # a look at batch 1 of epoch 0
     ([(0, 1)], 'LOOKED_AT')
     >>> take(2)  # the look has taken nothing from this loop, which ends with a break
@@ -31,7 +31,7 @@ from enum import Enum, auto
 Place = tuple[int, int]  # an epoch, and the number of its batches that were yielded
 
 
-class Progress(Enum):
+class PositionState(Enum):
     """How the position came about."""
 
     PLACED = auto()  # it was set, restored or moved to a new epoch; an iteration begins there
@@ -63,23 +63,25 @@ class ShardPosition:
         self._has_undone_look = False  # since a loop last asked for a second batch
 
     @property
-    def progress(self) -> Progress:
-        """The current state."""
+    def state(self) -> PositionState:
+        """The state that the last operation has left."""
         if self._reached != (self.epoch, self.step):
-            return Progress.PLACED
+            return PositionState.PLACED
         if self.step >= self.steps:
-            return Progress.EXHAUSTED
-        return Progress.LOOKED_AT if self.epoch in self._first_steps else Progress.IN_EPOCH
+            return PositionState.EXHAUSTED
+        return (
+            PositionState.LOOKED_AT if self.epoch in self._first_steps else PositionState.IN_EPOCH
+        )
 
     def begin_iteration(self) -> int:
         """Move to the first batch of a new iteration, and return the iteration's number."""
         self.iteration += 1
-        match self.progress:
-            case Progress.EXHAUSTED:
+        match self.state:
+            case PositionState.EXHAUSTED:
                 self.end_exhausted_epoch()
-            case Progress.LOOKED_AT | Progress.IN_EPOCH if not self._shuffle:
+            case PositionState.LOOKED_AT | PositionState.IN_EPOCH if not self._shuffle:
                 self.step = 0
-            case Progress.LOOKED_AT:
+            case PositionState.LOOKED_AT:
                 if self._has_undone_look:  # each `next(iter(shards))` of a loop needs other samples
                     self.epoch += 1
                     self._first_steps = {self.epoch: 0}
@@ -117,7 +119,7 @@ class ShardPosition:
 
     def end_exhausted_epoch(self) -> None:
         """Advance the epoch if all its batches were taken; a loop need not exhaust the iterator."""
-        if self.progress is Progress.EXHAUSTED:
+        if self.state is PositionState.EXHAUSTED:
             self.epoch += 1
             self.step = 0
             self._first_steps[self.epoch] = 0

@@ -40,7 +40,7 @@ from mpidl.fleet.stopping import stops
 from mpidl.torch.batches.order import order_checks
 from mpidl.torch.batches.resumable import report_lost_order
 from mpidl.torch.shard_dataset import find_channel_axes, read_indices, to_tensors
-from mpidl.torch.shard_position import Progress, ShardPosition
+from mpidl.torch.shard_position import PositionState, ShardPosition
 
 WHERE = "mpidl.torch.Shards"
 
@@ -185,7 +185,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
                                 return
                             iteration = position.iteration
                             break  # the other iteration has reused the loader's memory
-                        if position.progress is Progress.PLACED:
+                        if position.state is PositionState.PLACED:
                             break  # the loop has set another position
             position.mark_reached()
         finally:
