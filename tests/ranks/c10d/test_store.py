@@ -15,7 +15,10 @@ from mpidl.torch.backend import store as stores
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3), pytest.mark.ci]
 
 
-def test_any_rank_starts_the_server_but_no_other_program(context, monkeypatch):
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_any_rank_starts_the_server_but_no_other_program(context, monkeypatch, nodes):
+    monkeypatch.setattr(type(context), "nodes", property(lambda _: nodes), raising=False)
+    monkeypatch.setattr(socket, "gethostname", lambda: "localhost")
     started = []
     host_store = stores.host_store
     monkeypatch.setattr(stores, "host_store", lambda at: started.append(at) or host_store(at))
@@ -34,7 +37,7 @@ def test_any_rank_starts_the_server_but_no_other_program(context, monkeypatch):
     elif context.rank == 2:
         assert store.get("key") == b"value"
     context.barrier()
-    assert len(started) == context.is_root
+    assert started == [stores.LOOPBACK if nodes == 1 else ""] * context.is_root
     del store
     gc.collect()
     for thread in threads:
