@@ -87,7 +87,7 @@ def last_checkpoint(output):
 
 
 def test_a_run_resumes_exactly_within_an_epoch_and_names_inexact_state(fit, context, capfd):
-    train = {"micro_batches": 4, "seed": 5}
+    train = {"micro_batches": 4, "seed": 5, "per_rank_state": True}
     fit("Net", "whole", loss="net.py:Noisy", train=train, checkpoint={"every_steps": 9})
     warnings = capfd.readouterr().err
     fit("Net", "parts", loss="net.py:Noisy", train=train | {"max_steps": 6})
@@ -100,7 +100,7 @@ def test_a_run_resumes_exactly_within_an_epoch_and_names_inexact_state(fit, cont
 
 
 def test_the_saved_model_is_the_one_that_was_evaluated(fit):
-    run = fit("Unseeded", "run", train={"seed": 5})
+    run = fit("Unseeded", "run", train={"seed": 5, "per_rank_state": True})
     assert run.evaluate(X, Y)["loss"] == pytest.approx(min(run.metrics["loss"]), rel=1e-6)
 
 
