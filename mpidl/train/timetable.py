@@ -15,14 +15,41 @@ at steps 80, 100, 160 and 200. Each answer is the same on all ranks, and needs n
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Protocol
 
+from mpidl.comm.context import Context
+from mpidl.config import Config
 from mpidl.config.plan import EPOCH_HOOK
+from mpidl.optim import RunState
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
+from mpidl.train.observers.defaults import NoCallbacks
+from mpidl.train.observers.events import Observer
+from mpidl.train.state.position import Position
+from mpidl.train.state.saver import Saver
 
 if TYPE_CHECKING:
-    from mpidl.train.trainer import Trainer
+    from mpidl.train.callbacks.runner import CallbackRunner
+
+
+class RunComponents(Protocol):
+    """The members of a `Trainer` that its loop uses; importing it would be a cycle."""
+
+    config: Config
+    context: Context
+    parts: Parts
+    position: Position
+    saver: Saver
+    observers: list[Observer]
+    callbacks: CallbackRunner | NoCallbacks
+
+    @property
+    def planned_steps(self) -> int:
+        """Total number of steps of the run, unless it stops early."""
+
+    def replicas_kept(self) -> AbstractContextManager[RunState]:
+        """Provide the run state, and undo any averaging of the replicas afterward."""
 
 
 def find_counting_code(parts: Parts, hooks: frozenset[str]) -> str:
@@ -53,7 +80,7 @@ def find_counting_code(parts: Parts, hooks: frozenset[str]) -> str:
 class Timetable:
     """Determines what is due at the current step of a run."""
 
-    def __init__(self, run: Trainer) -> None:
+    def __init__(self, run: RunComponents) -> None:
         self._run = run
 
     @property

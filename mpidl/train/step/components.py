@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from mpidl.backend import Array
 from mpidl.comm import phases
-from mpidl.nn import Forward, GradientsReady
-from mpidl.sync import StepScalars
+from mpidl.comm.context import Context
+from mpidl.nn import Forward, GradientsReady, Loss, Model
+from mpidl.optim import LossScaler, Optimizer, Stateful
+from mpidl.sync import AnyStrategy, StepScalars
+from mpidl.train.observers.events import Observers
+from mpidl.train.step.dynamic_parameters import DynamicParameters
+from mpidl.train.step.shared_state import SharedState
 
 if TYPE_CHECKING:
     from mpidl.train.privacy.steps import PrivateSteps
@@ -78,3 +83,27 @@ class StepOptions:
     ahead: bool = True
     timed: Callable[[GradientsReady], GradientsReady] | None = None
     skip_nonfinite: bool = False
+
+
+class StepComponents(Protocol):
+    """The members of a `TrainingStep` that its parts use; importing it would be a cycle."""
+
+    model: Model
+    through: Forward
+    loss: Loss
+    strategy: AnyStrategy
+    optimizer: Optimizer
+    context: Context
+    observers: Observers
+    micro_batches: int
+    scaler: LossScaler
+    shared: SharedState
+    dynamic: DynamicParameters
+    is_queued: bool
+    lag: int
+    terms: Mapping[str, tuple[float, float]]
+    stateful: Mapping[str, Stateful]
+
+    @property
+    def waits_in_passes(self) -> bool:
+        """Whether a failure on this rank would leave other ranks blocked in a collective."""

@@ -8,7 +8,7 @@ change nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -16,11 +16,9 @@ from mpidl.backend import Array
 from mpidl.backend.cuda.optim import DeviceOptimOps
 from mpidl.backend.kernels import codes
 from mpidl.sync import StepScalars, SynchronousStrategy
+from mpidl.train.step.components import StepComponents
 from mpidl.train.step.parts.execution import copy_flags
 from mpidl.train.step.parts.failures import StepFailures
-
-if TYPE_CHECKING:
-    from mpidl.train.step.engine import TrainingStep
 
 SCALARS = StepScalars.NUMBER
 _HELD = codes("HELD")
@@ -40,7 +38,7 @@ class DeviceOptimizerStep:
         is_updating: Whether the all-reduce is over, so that it cannot carry a failure flag.
     """
 
-    def __init__(self, step: TrainingStep, failures: StepFailures, clip_norm: float) -> None:
+    def __init__(self, step: StepComponents, failures: StepFailures, clip_norm: float) -> None:
         assert isinstance(step.strategy, SynchronousStrategy)
         model = step.model
         self.step = step

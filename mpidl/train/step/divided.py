@@ -26,7 +26,7 @@ from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.task import Task
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.accumulation import GradientAccumulator
-from mpidl.train.step.components import MicroBatch, StepBatch, StepOptions
+from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.engine import StepParts, TrainingStep
 from mpidl.train.step.parts.batch_passes import BatchPasses
 
@@ -60,7 +60,7 @@ class PipelinePasses(BatchPasses):
     """Runs the passes of this rank's part of a model, in the order of the pipeline schedule."""
 
     def __init__(
-        self, step: TrainingStep, options: StepOptions, division: Division, samples: RankSamples
+        self, step: StepComponents, options: StepOptions, division: Division, samples: RankSamples
     ) -> None:
         super().__init__(step, options)
         model = step.model

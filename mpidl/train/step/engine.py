@@ -33,7 +33,7 @@ from mpidl.optim import LossScaler, Optimizer, Stateful
 from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.components import MicroBatch as MicroBatch
-from mpidl.train.step.components import PendingResult
+from mpidl.train.step.components import PendingResult, StepComponents
 from mpidl.train.step.components import StepBatch as StepBatch
 from mpidl.train.step.components import StepOptions as StepOptions
 from mpidl.train.step.dynamic_parameters import DynamicParameters
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 class StepParts:
     """The constructors of the three parts of a `TrainingStep`."""
 
-    passes: Callable[[TrainingStep, StepOptions], BatchPasses] = ModelPasses
+    passes: Callable[[StepComponents, StepOptions], BatchPasses] = ModelPasses
     update: Callable[[StepExecutor], StepUpdate] = SingleUpdate
     executor: type[StepExecutor] = ImmediateExecutor
 

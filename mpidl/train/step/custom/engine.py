@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -46,12 +46,9 @@ from mpidl.sync import StepScalars
 from mpidl.sync.conflicts import reject_conflicts
 from mpidl.sync.consistency import tensor_checksum
 from mpidl.sync.synchronous.allreduce.strategy import AllReduce
-from mpidl.train.step.components import MicroBatch, StepBatch, StepOptions
+from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.custom.sums import DeviceTermReducer, TermReducer
 from mpidl.train.step.parts.batch_passes import BatchPasses, SkippedStep
-
-if TYPE_CHECKING:
-    from mpidl.train.step.engine import TrainingStep
 
 
 @dataclass
@@ -144,7 +141,7 @@ class CustomPasses(BatchPasses):
         position: The fields of `step.current()` that are constant throughout the run.
     """
 
-    def __init__(self, step: TrainingStep, options: StepOptions, position: StepContext) -> None:
+    def __init__(self, step: StepComponents, options: StepOptions, position: StepContext) -> None:
         super().__init__(step, options)
         self.layer = step_layer(step.model)
         self.position = position

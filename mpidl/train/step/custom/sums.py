@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -12,9 +12,7 @@ from mpidl.assembly.custom.forward import BatchPeers, MicroPass
 from mpidl.collectives import all_reduce
 from mpidl.errors import NumericsError
 from mpidl.sync import StepScalars
-
-if TYPE_CHECKING:
-    from mpidl.train.step.engine import TrainingStep
+from mpidl.train.step.components import StepComponents
 
 NamedSums = dict[str, tuple[float, float]]  # the (sum, count) of each metric
 
@@ -22,7 +20,7 @@ NamedSums = dict[str, tuple[float, float]]  # the (sum, count) of each metric
 class TermReducer:
     """Sums terms whose values are on the host."""
 
-    def __init__(self, step: TrainingStep, exchange: BatchPeers) -> None:
+    def __init__(self, step: StepComponents, exchange: BatchPeers) -> None:
         self.step = step
         self._exchange = exchange
         self._names: list[str] = []  # of all terms so far, in the same order on all ranks

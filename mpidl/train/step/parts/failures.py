@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 from mpidl.errors import NumericsError
 from mpidl.sync import StepScalars
-from mpidl.train.step.components import StepOptions
+from mpidl.train.step.components import StepComponents, StepOptions
 from mpidl.train.step.full_memory import explain_memory
-
-if TYPE_CHECKING:
-    from mpidl.train.step.engine import TrainingStep
 
 
 class StepFailures:
@@ -21,7 +17,7 @@ class StepFailures:
         error: The first error of this rank.
     """
 
-    def __init__(self, step: TrainingStep, options: StepOptions) -> None:
+    def __init__(self, step: StepComponents, options: StepOptions) -> None:
         self.step = step
         self.skips_nonfinite = options.skip_nonfinite
         self._is_private = options.private is not None

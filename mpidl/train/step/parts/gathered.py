@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import msgspec
 import numpy as np
@@ -26,11 +26,8 @@ from mpidl.nn import LossResult, ModelBackward
 from mpidl.nn.frozen import LOSS, TORCH
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.sync import StepScalars
-from mpidl.train.step.components import MicroBatch, StepBatch, StepOptions
+from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.parts.batch_passes import ModelPasses
-
-if TYPE_CHECKING:
-    from mpidl.train.step.engine import TrainingStep
 
 
 class EncodedArray(msgspec.Struct, frozen=True, array_like=True):
@@ -56,7 +53,7 @@ Part = tuple[EncodedArray, EncodedArray]  # the outputs and the targets of a mic
 class GatheredPasses(ModelPasses):
     """Calls the loss once, on all samples whose gradients enter one update."""
 
-    def __init__(self, step: TrainingStep, options: StepOptions) -> None:
+    def __init__(self, step: StepComponents, options: StepOptions) -> None:
         super().__init__(step, options)
         self._peers = BatchPeers(None if step.strategy.averages_locally else step.context)
         self._timed = options.timed
