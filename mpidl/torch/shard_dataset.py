@@ -22,7 +22,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, merge_ranges
-from mpidl.data.sources.axes import SAID
+from mpidl.data.sources.axes import has_declared_axes
 from mpidl.data.sources.grids.space import is_unstructured, name_space
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, nearest
@@ -141,7 +141,7 @@ def _may_end_in_channels(manifest: Manifest, name: str) -> bool:
     field = manifest.fields[name]
     if (field.axis_names or ("other",))[-1] not in ("other", "channel"):
         return False
-    is_declared = (manifest.plan or OPEN).array(name).why == SAID
+    is_declared = has_declared_axes((manifest.plan or OPEN).array(name))
     is_indexed_forecast = manifest.in_place and manifest.windows
     if is_declared or is_indexed_forecast or is_unstructured(manifest, name):
         return False

@@ -25,6 +25,11 @@ RESULTS = {
 }
 STORED_IN = "/srv/stored"  # the folder in which the releases wrote these files
 FIRST, SECOND, THIRD, FOURTH = RELEASES = "0.1.0", "0.2.0", "0.3.0", "0.4.0"  # with expected.json
+# The changelog's steps for the programs of a release: the file, its text, and the replacement
+UPGRADE_STEPS = {
+    "0.9.0": ("toolkit/train.py", "context=context", "comm=context"),
+    "0.12.0": ("programs/pair_loops.py", ', defaults="0.12"', ""),
+}
 
 
 def unpack(release: str, folder: Path) -> dict[str, Any]:
@@ -34,6 +39,9 @@ def unpack(release: str, folder: Path) -> dict[str, Any]:
             archive.extraction_filter = tarfile.data_filter
         archive.extractall(folder)
     _relocate(folder.absolute())
+    if release in UPGRADE_STEPS:
+        name, old, new = UPGRADE_STEPS[release]
+        (folder / name).write_text((folder / name).read_text().replace(old, new))
     return json.loads((folder / "expected.json").read_text()) if release in RELEASES else {}
 
 

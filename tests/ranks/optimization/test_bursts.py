@@ -120,7 +120,8 @@ def test_bursts_equal_single_steps(context, folder, backend, variant):
     )
     assert streamed.trainer.parts.feed.resident is None and single.trainer.parts.feed.resident
     assert not streamed.bursts and not single.bursts
-    assert fast.crosses_epochs
+    # A checkpoint that is written in the background ends a burst at an unknown step.
+    assert fast.bursts if variant == "saves" else fast.crosses_epochs
     if (variant, backend, context.size) == ("plain", "numpy", 1):
         assert find_lone_steps(fast.trainer.parts) is not None
     for run in (single, fast):
