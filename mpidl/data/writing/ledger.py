@@ -33,6 +33,7 @@ from mpidl.data.schema.manifest import (
     COMMIT,
     NAME,
     STATE,
+    VERSION,
     WORK,
     Layout,
     Manifest,
@@ -68,6 +69,9 @@ from mpidl.storage.signatures import sign_listed
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
+# A dataset before this version may have been stored for a program that finds its position itself.
+NEEDS_COMMIT_SINCE = 15
+
 
 class DatasetLedger:
     """The state of a dataset, and the commit that is not yet part of it.
@@ -88,6 +92,7 @@ class DatasetLedger:
         self._huge: set[str] = set()  # the fields with huge values since the last manifest
         self._saved: WriterState | None = None  # the content of its file
         self._has_lost_commit = False  # whether that file is gone, although it had values
+        self._loaded_version = VERSION  # of the manifest that this job has found
         self._lock: LockFile | None = None
         self._heartbeat = ExitStack()
         self._digests: dict[str, str] = {}  # of the signed shards, as they are stored
@@ -141,6 +146,7 @@ class DatasetLedger:
             with Reader(folder) as reader:
                 self.state = _adopt(reader.manifest, folder)
                 self._has_lost_commit = reader.manifest.has_commit is True
+                self._loaded_version = reader.manifest.version
             return read_protection(folder / NAME)
         for path in [*folder.glob(f"*/{NAME}"), *folder.glob("*.h5"), *list_foreign(folder)]:
             what = f"must be a dataset or an empty folder, but holds {path.relative_to(folder)}"
@@ -155,6 +161,7 @@ class DatasetLedger:
             state = replace(state, schema=replace(state.schema, grids=grids))
         commit = load_writer_record(folder / WORK / COMMIT, CommitRecord)
         self.manifest = load_published(folder)
+        self._loaded_version = self.manifest.version if self.manifest else VERSION
         published = {shard.file for shard in self.manifest.shards} if self.manifest else set()
         unknown = published - {shard.file for shard in state.shards} - set(state.dropped)
         if unknown or (commit is not None and commit.generation > state.generation):
@@ -227,8 +234,16 @@ class DatasetLedger:
             DataError: The dataset has samples, but no commit records how far the program has come.
         """
         state = self.state
+        kept = len(state.shards) if state.before_tail is None else state.before_tail[0]
+        tail = sum(shard.samples for shard in state.shards[kept:])
         if state.shards and not self.values:
             count = sum(shard.samples for shard in state.shards)
+            if self._loaded_version < NEEDS_COMMIT_SINCE and not (tail or self._has_lost_commit):
+                logger.warning(
+                    f"{self.folder} has {count:,} sample(s) of an earlier release, but no commit, "
+                    "so resume() returns nothing, and new samples follow these"
+                )
+                return
             cause = "no commit"
             remedy = "to replace them, pass overwrite=True instead of append=True, and omit resume"
             if self._has_lost_commit:
@@ -241,8 +256,7 @@ class DatasetLedger:
                 remedy=f"{remedy}. Otherwise, commit the values to continue from, once: "
                 "with ShardWriter(FOLDER, append=True) as writer: writer.commit(...)",
             )
-        kept = len(state.shards) if state.before_tail is None else state.before_tail[0]
-        if tail := sum(shard.samples for shard in state.shards[kept:]):
+        if tail:
             logger.notice(
                 f"the last {tail:,} sample(s) of {self.folder} have followed its last commit, so "
                 "the resumed program replaces them; a commit at the end of the block avoids this"

@@ -445,3 +445,14 @@ def test_resume_keeps_the_samples_of_a_job_without_a_commit(has_resumed):
         assert writer.resume() == {"step": 2}
         writer.append(x=[3.0])
     assert read_dataset(SET)[0]["x"].tolist() == [1, 2, 3]
+
+
+def test_resume_continues_a_dataset_of_an_earlier_release_without_a_commit(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("mpidl.data.schema.manifest.VERSION", 14)
+        with ShardWriter(SET) as writer:
+            writer.append(x=[1.0, 2.0])
+    with ShardWriter(SET, append=True) as writer:
+        assert not writer.resume()
+        writer.append(x=[3.0])
+    assert read_dataset(SET)[0]["x"].tolist() == [1, 2, 3]
