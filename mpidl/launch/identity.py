@@ -315,7 +315,9 @@ def check_identity(folder: Path, *, will_train: bool, accepts: bool = False) -> 
     if will_train:
         require_same_task(before, now, folder)
         is_accepted = "1" in (RESUME.value, ACCEPT_RESTART.value) or (_launch and _launch.resume)
-        if not (accepts or is_accepted or is_same_command(before, now)):
+        # Early releases did not record the start, so a restart could be taken for a new command.
+        is_unknown = before.start is None and _launch is None
+        if not (accepts or is_accepted or is_unknown or is_same_command(before, now)):
             resume = f"set {RESUME.name}=1" if _launch is None else _RESUME_OPTION
             start_over = "delete this folder or choose another"
             require_same_experiment(before, now, folder, start_over, resume)

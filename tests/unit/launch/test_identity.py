@@ -148,6 +148,17 @@ def test_a_plain_script_continues_other_arguments_only_on_request_or_in_a_restar
             identity.check_identity(Path("out"), will_train=True)
 
 
+def test_a_plain_script_continues_the_record_of_a_release_without_starts():
+    save(None, 1)
+    stored = identity.RunRecord(identity.RunCommand(("train.py", "first")))
+    identity.write_run_record(Path("out", identity.NAME), stored)
+    identify("next")
+    identity.check_identity(Path("out"), will_train=True)
+    identify("next", launch=ScriptLaunch("train.py"))
+    with raises(ConfigError, match="another experiment"):
+        identity.check_identity(Path("out"), will_train=True)
+
+
 @pytest.mark.parametrize(
     "line",
     [
