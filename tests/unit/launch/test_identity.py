@@ -150,7 +150,8 @@ def test_a_plain_script_continues_other_arguments_only_on_request_or_in_a_restar
 
 def test_a_plain_script_continues_the_record_of_a_release_without_starts():
     save(None, 1)
-    stored = identity.RunRecord(identity.RunCommand(("train.py", "first")))
+    command = identity.RunCommand(("train.py", "first"))
+    stored = identity.RunRecord(command, (identity.SavedFile("out/1"),))
     identity.write_run_record(Path("out", identity.NAME), stored)
     identify("next")
     identity.check_identity(Path("out"), will_train=True)
