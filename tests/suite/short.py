@@ -40,6 +40,7 @@ SUBJECTS = {
 # Files and functions among those that need PyTorch. CI fails if a test skips for lack of it.
 LEFT_OUT = """
     unit/backend/test_torch_ops.py
+    unit/backend/test_select.py::test_a_pytorch_module_does_not_train_beside_allocated_gpus
     ranks/collectives/test_secure_ranks.py::test_tensors_do_not_bypass_the_encryption
     unit/collectives/test_operations.py::test_calls_are_compared_as_documented
     unit/collectives/test_operations.py::test_only_plain_sums_of_tensors_skip_the_checks
