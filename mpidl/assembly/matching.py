@@ -172,22 +172,21 @@ def build_task_and_model(
             raise
         raise explained from error
     keeps_order = resumed_orders == list_label_orders(task.spec)
-    is_new = not resumed_orders
     checks_planes = keeps_order or config.data.named_axes is not False
     moves = _moves_last_axis(*built, is_certain=config.data.arranges_axes) if volumes else False
     if moves is None:
         logger.routed_warning(f"{_describe_cubes(task)}; {AS_CUBES}")
     if moves:
         built = build_for_volumes() or built
-    elif checks_planes and _returns_planes_first(*built, manifest.fields, is_new=is_new):
+    elif checks_planes and (planes := _returns_planes_first(*built, manifest.fields)) is not False:
         corrected = None
-        if not keeps_order:
+        if planes and not keeps_order:
             # A module that adds the channel axis itself keeps its inputs.
             corrected = build_for_volumes([*features, *labels]) or build_for_volumes(labels)
         if corrected:
             logger.info(f"the module takes the channels of its input for space; {AS_SPACE}")
         else:
-            _doubt_planes(task, is_new=is_new)
+            logger.routed_warning(f"{_describe_planes(task)}; {AS_SPACE}, and start a new run")
         built = corrected or built
     if note := doubt_series_order(built[0].spec, config.model.name, features):
         logger.info(note)
@@ -217,7 +216,14 @@ def _describe_cubes(task: Task) -> str:
 
 
 def check_cubes(config: Config, manifest: Manifest, task: Task, model: Model) -> None:
-    """Reject cubes whose output may be transposed, unless `data.named_axes` decides that."""
+    """Reject cubes whose output may be transposed, unless `data.named_axes` decides that.
+
+    This is for new runs. `build_task_and_model` only warns, since it cannot know of a resume yet.
+    """
+    checks_planes = config.data.named_axes is not False
+    if checks_planes and _returns_planes_first(task, model, manifest.fields) is not False:
+        remedy = f"{AS_SPACE}; if the module moves that axis last, set data.named_axes = false"
+        raise ConfigError(_describe_planes(task), setting="data.named_axes", remedy=remedy)
     if config.data.named_axes is not None or task.spec.has_permutations:
         return
     volumes = find_volumes(config, *choose_model_fields(manifest, config))
@@ -226,12 +232,11 @@ def check_cubes(config: Config, manifest: Manifest, task: Task, model: Model) ->
         raise ConfigError(_describe_cubes(task), setting="data.named_axes", remedy=remedy)
 
 
-def _returns_planes_first(
-    task: Task, model: Model, fields: Mapping[str, Field], *, is_new: bool
-) -> bool:
+def _returns_planes_first(task: Task, model: Model, fields: Mapping[str, Field]) -> bool | None:
     """Return whether a module turns cubes (channel, y, x) into volumes (1, channel, y, x).
 
-    The label is (y, x, channel), so it has the size of that output, but another order.
+    The label is (y, x, channel), so it has the size of that output, but another order. The result
+    is None if the module takes only cubes, which hide its order.
     """
     spec = task.spec
     shape = task.input_shape
@@ -246,20 +251,14 @@ def _returns_planes_first(
     try:
         return model.layers[0].output_shape(box)[:-1] == to_torch_order(box)
     except ConfigError:
-        _doubt_planes(task, is_new=is_new)
-        return False
+        return None
 
 
-def _doubt_planes(task: Task, *, is_new: bool) -> None:
-    """Stop a new run whose output may be transposed against its label, and warn a resumed one."""
-    what = (
+def _describe_planes(task: Task) -> str:
+    return (
         f"the module gets the channel axis of {task.spec.feature_names!r} first and returns a "
         "volume, but the label has that axis last"
     )
-    if is_new:
-        remedy = f"{AS_SPACE}; if the module moves that axis last, set data.named_axes = false"
-        raise ConfigError(what, setting="data.named_axes", remedy=remedy)
-    logger.routed_warning(f"{what}; {AS_SPACE}, and start a new run")
 
 
 def _with_setting(

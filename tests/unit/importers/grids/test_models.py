@@ -285,6 +285,19 @@ def test_a_run_with_transposed_cubes_resumes_with_a_warning(monkeypatch, capfd):
     assert train(options="--resume --set train.epochs=2")["r2"] > 0.95
 
 
+def test_a_run_on_cubes_of_a_fixed_size_resumes_although_a_new_one_stops(monkeypatch, capfd):
+    with h5py.File("a.h5", "w") as file:
+        file["u"] = file["v"] = np.random.default_rng(0).normal(size=(4, 4, 4, 4)).astype("f4")
+    source = Path("net.py").read_text()
+    Path("net.py").write_text(source.replace("return x + 0", "return x.view(-1, 1, 4, 4, 4) + 0"))
+    command("index a.h5 --feature u --label v --axes sample,level,y,x --out data")
+    with monkeypatch.context() as earlier:  # as in 0.8.0
+        earlier.setattr("mpidl.assembly.matching._returns_planes_first", lambda *_, **__: False)
+        before = train()["r2"]
+    assert train(options="--resume --set train.epochs=2")["r2"] == pytest.approx(before)
+    assert "start a new run" in capfd.readouterr().err
+
+
 @pytest.mark.parametrize("name", ["index", "shard"])
 def test_levels_are_scaled_by_all_training_values(name, monkeypatch):
     monkeypatch.setattr("mpidl.assembly.fields.levels.MAX_VALUES", 1)
