@@ -15,9 +15,7 @@ from mpidl.api.settings import Tree, build, write_settings
 from mpidl.assembly.preprocessing_notes import log_preprocessing
 from mpidl.base.files import write_file
 from mpidl.base.files.lock import check_unlocked
-from mpidl.base.files.outages import (
-    ignoring_outages,
-)
+from mpidl.base.files.outages import ignoring_outages
 from mpidl.base.log import current_writer, logger
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context

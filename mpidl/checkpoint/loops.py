@@ -7,9 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.base.log import logger, route_messages
 from mpidl.checkpoint.file.loader import Streamed, load_newest, load_snapshot
 from mpidl.checkpoint.retention import list_checkpoints, retain, set_aside_later

@@ -89,9 +89,7 @@ class ExportCommand(Command, frozen=True):
         from mpidl.importers.opener.function import describe_expected_input
         from mpidl.inference.export.completeness import accepting_incomplete
         from mpidl.inference.export.folder import HuggingFaceFolder
-        from mpidl.inference.export.preprocessing import (
-            refuse_private_statistics,
-        )
+        from mpidl.inference.export.preprocessing import refuse_private_statistics
         from mpidl.inference.export.safetensors_file import Safetensors
         from mpidl.storage import current_operation
 

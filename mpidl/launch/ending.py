@@ -14,9 +14,7 @@ import msgspec
 from mpidl.base.environment import DECRYPTED
 from mpidl.base.files import publish_new, sharedfs
 from mpidl.base.files.decoding import decode_json
-from mpidl.base.files.outages import (
-    ignoring_outages,
-)
+from mpidl.base.files.outages import ignoring_outages
 from mpidl.comm.fault import flight
 from mpidl.errors import UNDECODABLE
 from mpidl.migrations.stamps import add_version, read_versioned

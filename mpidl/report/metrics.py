@@ -18,9 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mpidl.base.files.outages import (
-    retry_io,
-)
+from mpidl.base.files.outages import retry_io
 from mpidl.base.log import logger
 from mpidl.report.tensorboard import MAX_WAITING, Record, TensorBoardThread
 

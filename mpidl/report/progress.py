@@ -9,9 +9,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from mpidl.base.extras import load_extra
-from mpidl.base.files.outages import (
-    ignoring_outages,
-)
+from mpidl.base.files.outages import ignoring_outages
 from mpidl.base.log import print_line
 from mpidl.errors import PlatformError
 

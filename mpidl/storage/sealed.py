@@ -15,9 +15,7 @@ from threading import Lock
 
 from mpidl.base.environment import DECRYPTED
 from mpidl.base.files import read_error
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.errors import (
     CheckpointError,
     CollectiveError,

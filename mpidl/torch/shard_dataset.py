@@ -12,9 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from mpidl.base.files.outages import (
-    declare_job,
-)
+from mpidl.base.files.outages import declare_job
 from mpidl.data.admission import open_signed
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays

@@ -20,9 +20,7 @@ from typing import Any, Literal
 from torch import distributed as c10d
 from torch.utils.data import IterableDataset, get_worker_info
 
-from mpidl.base.files.outages import (
-    declare_job,
-)
+from mpidl.base.files.outages import declare_job
 from mpidl.comm import context as job
 from mpidl.comm import launcher
 from mpidl.comm.context import Context

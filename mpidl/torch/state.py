@@ -20,9 +20,7 @@ from mpidl.adapter.snapshot import codec
 from mpidl.base.accelerator.checksums import HostChecksums
 from mpidl.base.accelerator.gpus import current_gpu
 from mpidl.base.environment import ACCEPT_RESTART
-from mpidl.base.files.outages import (
-    declare_job,
-)
+from mpidl.base.files.outages import declare_job
 from mpidl.base.garbage import without_collection
 from mpidl.base.log import logger
 from mpidl.base.messages import list_names

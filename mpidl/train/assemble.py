@@ -29,9 +29,7 @@ from mpidl.assembly.build import (
     note_small_batch_norm,
     shard_modules,
 )
-from mpidl.assembly.custom_loss import (
-    parameter_layers,
-)
+from mpidl.assembly.custom_loss import parameter_layers
 from mpidl.assembly.inputs import Inputs, choose_task, read_learned_grids
 from mpidl.assembly.matching import (
     Levels,

@@ -7,9 +7,7 @@ import shlex
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.base.log import logger
 from mpidl.checkpoint.file.loader import load_snapshot
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta

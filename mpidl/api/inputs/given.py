@@ -11,9 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.api.inputs.arrays import is_frame
-from mpidl.api.inputs.labeled import (
-    is_xarray_dataset,
-)
+from mpidl.api.inputs.labeled import is_xarray_dataset
 from mpidl.api.inputs.samples import (
     Pair,
     SampleOptions,

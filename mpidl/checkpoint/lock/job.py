@@ -10,9 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from mpidl.base.files.lock import LockFile, acquire_lock, check_unlocked
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.base.log import logger
 from mpidl.checkpoint.job_progress import note_resumable
 from mpidl.checkpoint.loops import check_folder_identity, keep_unrestored

@@ -29,9 +29,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mpidl.base.files import reading, remove_tree, sharedfs
-from mpidl.base.files.outages import (
-    ignoring_outages,
-)
+from mpidl.base.files.outages import ignoring_outages
 from mpidl.comm import journal
 from mpidl.comm.phases import PHASES
 from mpidl.errors import DataError

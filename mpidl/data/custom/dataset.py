@@ -17,9 +17,7 @@ from numpy.typing import NDArray
 from mpidl import step
 from mpidl.adapter.tracking.failures import describe_failure
 from mpidl.base.extras import load_extra
-from mpidl.base.files.outages import (
-    retry_io,
-)
+from mpidl.base.files.outages import retry_io
 from mpidl.base.usercode import generators
 from mpidl.base.usercode.allowed import find_code
 from mpidl.base.usercode.code import Code

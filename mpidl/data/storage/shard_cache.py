@@ -11,9 +11,7 @@ from itertools import count
 from threading import Lock
 from weakref import WeakSet
 
-from mpidl.base.files.outages import (
-    ignoring_outages,
-)
+from mpidl.base.files.outages import ignoring_outages
 from mpidl.data.storage.shard_file import ShardFile, ShardMemory
 
 MAX_OPEN_FILES = 8192  # per cache

@@ -18,9 +18,7 @@ import msgspec
 
 from mpidl.base.files import partial_path, reading, sharedfs, writing
 from mpidl.base.files.decoding import decode_json
-from mpidl.base.files.outages import (
-    ignoring_outages,
-)
+from mpidl.base.files.outages import ignoring_outages
 from mpidl.base.log import logger
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest

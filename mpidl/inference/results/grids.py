@@ -22,9 +22,7 @@ from mpidl.data.schema.grid import (
     GridCoordinate,
     fit_grid,
 )
-from mpidl.data.schema.grid_comparison import (
-    is_unnamed,
-)
+from mpidl.data.schema.grid_comparison import is_unnamed
 from mpidl.data.sources.grids.target_axes import AxisOfGrid, is_same_axis
 from mpidl.inference.results.guessed_grids import GuessedGrids
 from mpidl.task import FieldSpec, Task

@@ -24,9 +24,7 @@ from mpidl import launch
 from mpidl.adapter.snapshot import codec
 from mpidl.base.accelerator.checksums import HostChecksums
 from mpidl.base.files import sharedfs, write_file
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.base.log import logger
 from mpidl.base.patches.workers import shield_workers
 from mpidl.comm.signals import StopRequest

@@ -5,9 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from mpidl import checkpoint as ckpt
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.checkpoint.retention import (
     link_final_as_best,
     warn_if_best_is_lost,

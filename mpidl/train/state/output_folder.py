@@ -17,9 +17,7 @@ from mpidl.checkpoint.retention import (
     SCHEDULED_BEST,
     is_only_provisional,
 )
-from mpidl.errors import (
-    ConfigError,
-)
+from mpidl.errors import ConfigError
 from mpidl.report.stored import RESULT_FILES
 from mpidl.train.observers.metrics import METRICS
 

@@ -26,9 +26,7 @@ from mpidl.assembly.python_state import (
 )
 from mpidl.base.files import sync, write_file
 from mpidl.base.files.lock import has_lost_lock, verify_lock
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.base.log import logger
 from mpidl.base.usercode.code import SHIPPED, is_code
 from mpidl.base.usercode.copies import keep_earlier_copy, write_copies

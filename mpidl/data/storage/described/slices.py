@@ -15,9 +15,7 @@ from unicodedata import normalize
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.base.files.outages import (
-    retrying,
-)
+from mpidl.base.files.outages import retrying
 from mpidl.data.schema.categories import ANY_CASE, match_spelling
 from mpidl.data.schema.description import FieldSlice, SampleBlocks, SampleTable
 from mpidl.data.schema.field import WHOLE, Field, Part
