@@ -80,14 +80,14 @@ class TrialChoices:
         for name, fault in self.faults.items():
             by_fault.setdefault(fault, []).append(repr(name))
         parts = [f"{list_names(names)} ({fault})" for fault, names in by_fault.items()]
-        texts = []
+        clauses = []
         if parts or not self.added:
-            texts.append(f"has kept the linear scale for {'; '.join(parts) or 'some targets'}")
+            clauses.append(f"has kept the linear scale for {'; '.join(parts) or 'some targets'}")
         if self.added:
-            texts.append(
+            clauses.append(
                 f"was more precise with the logarithm of {list_names(map(repr, self.added))}"
             )
-        return f"a short trial {', and '.join(texts)}"
+        return f"a short trial {', and '.join(clauses)}"
 
 
 def apply_scales(blocks: Sequence[Block], choices: TrialChoices) -> tuple[Block, ...]:

@@ -150,7 +150,7 @@ def combine_columns(columns: Sequence[SharedColumn]) -> SharedColumn:
 def find_compound_keys(columns: Sequence[SharedColumn]) -> list[SharedColumn]:
     """Return the combination of columns that identifies the rows and mostly matches, or [].
 
-    A column is left out only if many more rows then match, so that it is unrelated to the key.
+    A column is omitted only if many more rows then match, so that it is unrelated to the key.
     """
     groups: list[Sequence[SharedColumn]] = [columns, [c for c in columns if c.codes.is_permutation]]
     for omitted in (1, 2) if 2 < len(columns) <= MAX_PARTS else ():

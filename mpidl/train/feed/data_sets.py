@@ -73,7 +73,7 @@ class DataSets:
         self._places = list(config.stored)  # of the stored datasets: training, then held-out
         self._staging = self._copy(copies) if copies.folder and config.stored else None
         if self._staging is None:
-            with context.fail_together("looking for the data sets"):
+            with context.fail_together("looking for the datasets"):
                 for place in self._places:
                     _check_local(place)
         self.held_out: dict[Split, Reader] = {}

@@ -383,11 +383,11 @@ class Planner(NamedTuple):
         }
         dates = [name for name in self.profiles if columns[name].kind == "date"]
         dates = [] if self.roles.plan.series is None else dates
-        texts = {
+        explanations = {
             name: explain_column(name, planned[name], profile, self.choice, self.roles)
             for name, profile in self.profiles.items()
         }
-        notes = tuple(note_column(name, text) for name, text in texts.items() if text)
+        notes = tuple(note_column(name, text) for name, text in explanations.items() if text)
         return TableLayout(planned, fields, next(iter(ids), None), tuple(dates), arrays, notes)
 
 
