@@ -439,7 +439,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             samples = samples.astype(np.float64, copy=False)
         if not (self.fitted.fills_forward and is_cut(field)):
             return samples
-        return fill_forward(samples, find_imputed(samples, field.fill_values))
+        return fill_forward(samples, find_imputed(samples, field.input_fill))
 
     def join_columns(self, arrays: Arrays) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
         """Return a batch of vectors as (n, columns) after `data.log`, and what was imputed."""

@@ -48,5 +48,5 @@ def _last_known(
     windows = arrays[feature.name]
     last = windows[:, -1]
     if feature.missing:
-        last = fill_forward(windows, find_imputed(windows, feature.fill_values))[:, -1]
+        last = fill_forward(windows, find_imputed(windows, feature.input_fill))[:, -1]
     return np.asarray(last[..., columns]).reshape(len(last), *label.shape)

@@ -148,6 +148,16 @@ def test_fine_tuning_keeps_the_transforms_of_the_weights(rng):
         train(model=model)
 
 
+def test_a_value_that_equals_the_mean_is_no_gap_in_a_complete_field(rng):
+    spec = load(train(**maps(rng), optim=LEARNING)[0]).spec
+    arrays = read("validation", spec)
+    for field in spec.features:
+        windows = arrays[field.name]
+        windows[:, 1] = np.broadcast_to(field.fill_values, windows.shape)[:, 1]
+        step = {"t_past": 0, "p_past": 1}[field.name]  # only t has gaps
+        np.testing.assert_array_equal(spec.fill_gaps(field, arrays)[:, 1], windows[:, step])
+
+
 @pytest.mark.ci("series", "rollout")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
