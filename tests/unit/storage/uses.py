@@ -123,7 +123,8 @@ def _fit():
 
 def _continue():
     mpidl.load("run").fit(**QUIET)
-    mpidl.load("run").fit(*_samples(), **QUIET)
+    # The samples are far outside the range of the run's training data.
+    mpidl.load("run").fit(*_samples(), checkpoint={"accept_changes": True}, **QUIET)
 
 
 def _train():
