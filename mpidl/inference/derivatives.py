@@ -312,9 +312,7 @@ def _of_fields(spec: InputSpec, arrays: Arrays, dx: Floats) -> Arrays:
             gradient = gradient.reshape(len(dx), -1, shape[-1]).sum(axis=1)
         gradient = field.from_model(gradient).reshape(raw.shape)
         if spec.fitted.fills_forward and is_cut(field):
-            sources = fill_forward(
-                _number_elements(raw.shape), find_imputed(raw, field.input_fill)
-            )
+            sources = fill_forward(_number_elements(raw.shape), find_imputed(raw, field.input_fill))
             gradient = _scatter(gradient, sources, raw.shape)
         gradients[field.name] = gradient
     return gradients
