@@ -19,8 +19,8 @@ Tree = Mapping[str, Any]
 # (format, version) -> the module whose `migrate` function converts to the next version; or the
 # next version's number, if that version only adds optional fields
 STEPS: dict[tuple[str, int], str | int] = {
-    ("dataset", 1): "mpidl.migrations.data_set_1",
-    ("dataset", 3): 4,
+    ("data set", 1): "mpidl.migrations.data_set_1",
+    ("data set", 3): 4,
     ("checkpoint", 1): "mpidl.migrations.checkpoint_1",
     ("checkpoint", 4): 5,
     ("checkpoint", 5): 6,

@@ -31,7 +31,7 @@ class Format:
 
 
 FORMATS = {
-    "dataset": Format(
+    "data set": Format(
         "`manifest.json` and the shards beside it",
         {
             1: "0.1.0",

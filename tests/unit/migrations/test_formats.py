@@ -33,7 +33,7 @@ from tests.support.raising import raises
 
 def test_each_released_version_leads_to_the_present_one() -> None:
     current = {
-        "dataset": manifest.VERSION,
+        "data set": manifest.VERSION,
         "checkpoint": checkpoint.VERSION,
         "sealed file": int(MAGIC[-1:]),
         "tuning table": TABLE_VERSION,
@@ -52,7 +52,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
     for kind, version in current.items():
         versions = list(FORMATS[kind].versions)
         assert versions[-1] == version and versions == sorted(versions)
-        if kind == "dataset":
+        if kind == "data set":
             del versions[versions.index(manifest.FIRST_UNMIGRATED) : -1]  # read without a migration
         elif kind in ("writer record", "node snapshot"):
             del versions[:-1]
