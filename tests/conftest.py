@@ -211,6 +211,12 @@ def gpu_ops() -> Any:
     return _cupy_ops()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let `-k cupy` select the tests that use `gpu_ops`, as it selects that case of `ops`."""
+    if "gpu_ops" in getattr(item, "fixturenames", ()):
+        item.extra_keyword_matches.add("cupy")
+
+
 @pytest.fixture
 def torch_backend() -> str:
     """The name of the PyTorch backend: on a real or emulated GPU if there is one, else the CPU."""

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.gpu.real.jobs import JOBS, PRELUDE
+from tests.gpu.real.jobs import JOBS, PRELUDE, RACING, RANDOM
 from tests.paths import ROOT
 
 PASSED, FAILED, INCOMPLETE = "ok", "FAILED", "INCOMPLETE"
@@ -86,12 +86,13 @@ def compare(job, on_gpu, on_cpu):
         return FAILED, f"the GPU has the results {list(on_gpu)}, and the CPU {list(on_cpu)}"
     differences = {}
     for name, expected in on_cpu.items():
-        actual = on_gpu[name]
-        if job.is_random and name.startswith("losses"):  # other ranks may take the logged steps
-            actual, expected = actual[-1:], expected[-1:]
+        actual, scale = on_gpu[name], np.abs(expected).max()
+        if job.tolerance in (RANDOM, RACING) and name.startswith("losses"):
+            actual, expected = actual[-1:], expected[-1:]  # other ranks may take the logged steps
+            scale = scale if job.tolerance == RACING else abs(expected[0])
         if actual.shape != expected.shape:
             return FAILED, f"{name}: {actual.shape} on the GPU, but {expected.shape} on the CPU"
-        difference = np.abs(actual - expected).max() / np.abs(expected).max()
+        difference = np.abs(actual - expected).max() / scale
         differences[name] = np.nan_to_num(difference, nan=np.inf)
     worst = max(differences, key=differences.get)
     state = PASSED if differences[worst] <= job.tolerance else FAILED

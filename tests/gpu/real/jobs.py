@@ -9,7 +9,8 @@ from dataclasses import dataclass
 SINGLE = 2e-3  # float32
 AMPLIFIED = 2e-2  # float32, after steps that amplify rounding errors
 HALF = 1e-1  # 16 bits or compression, against float32
-RANDOM = 0.6  # the last loss, if the order of the steps or the random numbers differ
+RANDOM = 0.6  # the last loss, if the random numbers differ
+RACING = 0.3  # the last loss, relative to the largest, if timing decides the order of the steps
 
 
 @dataclass(frozen=True)
@@ -26,10 +27,6 @@ class Job:
     tolerance: float = 0.0
     needs: tuple[str, ...] = ()
     runs_emulated: bool = True
-
-    @property
-    def is_random(self):
-        return self.tolerance == RANDOM
 
 
 PRELUDE = r"""set -ex
@@ -60,10 +57,10 @@ half() {  # half DTYPE: the CPU's reference is float32
 }
 NCCL="python -m tests.gpu.real.with_nccl"
 unit() {  # unit PATH...
-    cd $ROOT/tests/unit
+    cd $ROOT  # in tests/unit, Python would take the folder torch for PyTorch
+    local names='cupy or gpu or cuda or 16_bit or mixed_precision or passes or device'
     MPIDL_BACKEND=numpy python -m pytest -q -W ignore --tb=short --workers=0 -p no:cacheprovider \
-        -m 'not slow' -k '(cupy or gpu or cuda or 16_bit or mixed_precision or passes or device)
-        and not prove' "$@"
+        -m 'not slow' -k "($names) and not prove" "${@/#/tests/unit/}"
 }
 """
 DIGITS, TORCH = ("sklearn",), ("torch",)
@@ -131,9 +128,15 @@ STRATEGIES = {
         HALF,
         DIGITS,
     ),
+    "one-worker": Job(
+        "digits; cnn 1 a sync.strategy=hogwild; cnn 2 b sync.strategy=parameter_server",
+        AMPLIFIED,
+        DIGITS,
+    ),
     "asynchronous": Job(
-        "digits; cnn 2 a sync.strategy=hogwild; cnn 3 b sync.strategy=parameter_server",
-        RANDOM,
+        """digits; STEPS=$((5 * STEPS))
+        cnn 2 a sync.strategy=hogwild; cnn 3 b sync.strategy=parameter_server""",
+        RACING,
         DIGITS,
     ),
     "fleet": Job(

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from scripts.bench.gpu.workloads import WORKLOADS
-from tests.gpu.real.jobs import JOBS
+from tests.gpu.real.jobs import JOBS, PRELUDE, UNIT_TESTS
 from tests.paths import ROOT
 
 # On PYTHONPATH, it takes the place of tests/gpu/emulated/cupy.py.
@@ -48,6 +48,19 @@ def test_one_line_without_a_gpu(module):
 def test_a_job_passes_on_the_emulators(tmp_path, name):
     done = run("tests.gpu.real", "--emulated", "--minutes=14", "--logs", tmp_path, name)
     assert done.returncode == 0 and done.stdout.endswith("\n1 ok\n"), done.stdout + done.stderr
+
+
+@pytest.mark.needs("torch")
+@pytest.mark.parametrize("name", UNIT_TESTS)
+def test_a_job_of_unit_tests_finds_them(tmp_path, name):
+    done = subprocess.run(
+        ["bash", "-c", PRELUDE + JOBS[name].script],
+        env=os.environ | {"ROOT": str(ROOT), "PYTEST_ADDOPTS": "--collect-only"},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0 and "cupy" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.slow
