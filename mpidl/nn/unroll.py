@@ -91,7 +91,7 @@ class Unrolled:
                     ops.assign(x[..., -self.forcings :], given[..., start : start + self.forcings])
 
         def backward_all(dy: Array, ready: GradientsReady | None = None) -> None:
-            self._propagate(passes, ops._accept(dy), ready)
+            self._propagate(passes, ops._accept(dy, outputs.dtype), ready)
 
         return outputs if borrowing.depth else outputs.copy(), backward_all
 

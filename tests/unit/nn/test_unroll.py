@@ -120,3 +120,14 @@ def test_a_model_without_the_gradient_of_its_input_cannot_be_trained_over_steps(
     outputs, backward = Unrolled(model, 2).forward(np.ones((1, 3), np.float32), train=True)
     with pytest.raises(ShapeError, match="input_gradient"):
         backward(np.ones_like(outputs), None)
+
+
+@pytest.mark.parametrize("dtype", [np.float16, np.int32, bool])
+def test_a_gradient_of_another_dtype_is_accumulated_in_the_models(dtype):
+    model = make("mlp", 1, input_gradient=True)
+    x, targets = data(model, 3)
+    given, found = (3 * targets).astype(dtype), []
+    for dy in given, given.astype(np.float64):
+        Unrolled(model, 3).forward(x, train=True)[1](dy)
+        found.append(model.parameters.gradients.copy())
+    np.testing.assert_array_equal(*found)
