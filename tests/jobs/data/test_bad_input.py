@@ -263,7 +263,7 @@ STRATEGIES = [
     ("method", "error", "strategy"),
     [
         ("ModelPasses.run_pass", "ValueError('a bug')", "allreduce"),
-        ("TrainingLoop._report", "MemoryError()", "allreduce"),
+        ("TrainingLoop._notify", "MemoryError()", "allreduce"),
         *(("ModelPasses.run_pass", "MemoryError()", strategy) for strategy in STRATEGIES),
     ],
 )
