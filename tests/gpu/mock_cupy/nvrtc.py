@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-from importlib.metadata import version
 from pathlib import Path
 
 from scripts import kernel_report
@@ -13,8 +12,10 @@ from tests.paths import cache_folder
 
 def compile_cubin(code: str, options: list[str]) -> tuple[bytes, str]:
     """Return the machine code and the compiler's log, as `kernel_report.compile_cubin` does."""
+    from cuda.bindings import nvrtc
+
     script = Path(kernel_report.__file__).read_bytes()
-    inputs = code, options, version("nvidia-cuda-nvrtc-cu12"), script
+    inputs = code, options, nvrtc.nvrtcVersion()[1:], script
     path = cache_folder("nvrtc") / hashlib.sha256(repr(inputs).encode()).hexdigest()
     if not path.exists():
         cubin, log = kernel_report.compile_cubin(code, options)

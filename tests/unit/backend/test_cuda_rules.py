@@ -88,7 +88,7 @@ def test_a_capture_that_waited_is_lost_and_has_to_be_ended(cp: Any) -> None:
         stream.begin_capture()
         with pytest.raises(RuntimeError, match="cudaErrorStreamCaptureUnsupported"):
             stream.synchronize()
-        with pytest.raises(RuntimeError, match="cudaErrorStreamCaptureInvalidated"):
+        with pytest.raises(RuntimeError, match="previous error during capture"):
             x += 1
         with pytest.raises(RuntimeError, match="cudaErrorStreamCaptureInvalidated"):
             stream.end_capture()

@@ -248,6 +248,7 @@ def test_unusable_allocated_gpus_allow_inference_but_no_training(monkeypatch):
 @pytest.mark.parametrize("variable", ["SLURM_JOB_GPUS", "CUDA_VISIBLE_DEVICES"])
 def test_a_pytorch_module_does_not_train_beside_allocated_gpus(variable, monkeypatch):
     pytest.importorskip("torch")
+    monkeypatch.setattr(select.gpus, "accelerator_kind", lambda: "")
     monkeypatch.setenv(variable, "0")
     error = select.find_training_error([select.choose("auto", pytorch=True)])
     assert (error is not None) == (variable == "SLURM_JOB_GPUS")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ def order(request: pytest.FixtureRequest) -> Any:
         yield
 
 
+@pytest.mark.skipif(os.environ.get("MPIDL_TEST_GPU") == "1", reason="queues work on the mock GPU")
 def test_a_copy_waits_for_work_of_its_own_slot_alone(gpu_ops: Any) -> None:
     """Targets are copied while the step before computes with features."""
     features, targets = np.ones(4, np.float32), np.ones(3, np.float32)

@@ -1,5 +1,7 @@
 """The PyTorch backend against NumPy, on the emulated GPU if it is installed and else on the CPU."""
 
+import os
+
 import numpy as np
 import pytest
 
@@ -127,7 +129,7 @@ def test_extensions_get_common_functions_on_any_device(torch_ops):
 @pytest.mark.environments("host", "cupy")
 def test_other_functions_need_cupy(torch_ops):
     x = torch_ops.to_device(np.array([[3.0, 1.0], [2.0, 5.0]]))
-    if mock_torch.mode == "cupy":
+    if mock_torch.mode == "cupy" or os.environ.get("MPIDL_TEST_GPU") == "1":
         np.testing.assert_array_equal(torch_ops.xp.cumsum(x).get(), [3, 4, 6, 11])
         assert float(np.prod(x)) == float(x.prod()) == 30
     else:
