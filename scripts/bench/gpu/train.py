@@ -99,6 +99,7 @@ def list_kernels(name: str, settings: list[str], steps: int) -> None:
     for event in profile.events():
         if event.device_type.name == "CUDA":
             times[event.name[:70]].append(event.device_time)
+    times.pop("Memcpy DtoH (Device -> Pageable)", None)  # the final checkpoint
     in_steps = {kernel: each for kernel, each in times.items() if len(each) >= steps // 2}
     print(f"TEXT {name}: {sum(map(sum, in_steps.values())) / steps:,.1f} us of kernels per step")
     for kernel, each in sorted(in_steps.items(), key=lambda item: -sum(item[1]))[:24]:
