@@ -218,8 +218,10 @@ def test_an_inconsistent_description_is_rejected(run):
 )
 def test_an_option_without_effect_is_reported(run, option):
     write_arrays("a.h5", {"x": np.ones((4, 2))})
+    is_harmless = option in ("--pad 0", "--channels-last")  # the data already have that form
     for command in ("index", "shard"):
-        assert "no effect" in run(f"{command} a.h5 {option} --out {command}")
+        output = run(f"{command} a.h5 {option} --out {command}", fails=not is_harmless)
+        assert "no effect" in output
 
 
 @pytest.mark.parametrize("option", ["--read v=id", "--axes v=y,x", "--read v=drop"])
