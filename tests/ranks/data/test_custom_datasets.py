@@ -88,7 +88,10 @@ def test_lengths_must_agree(context, folder):
 @pytest.mark.slow
 @pytest.mark.parametrize("store", [True, False])
 def test_fit_counts_a_random_dataset_once(context, folder, store):
-    run = mpidl.fit(Images(), model="mlp", epochs=1, batch_size=8, store=store, verbose=False)
+    data = {"trust_fields": ["features"]}  # each axis of (2, 3, 4) could be the channels
+    run = mpidl.fit(
+        Images(), model="mlp", epochs=1, batch_size=8, store=store, data=data, verbose=False
+    )
     assert run.metrics["samples"] == [5]
 
 
