@@ -4,7 +4,8 @@
 
 // Online softmax update for one tile of keys. Each row tracks its running maximum (`shift`, as a
 // base-2 exponent) and its sum of exponentials. A fully masked tile leaves a row bitwise unchanged.
-// `factor` converts scores to base-2 exponents.
+// `factor` converts scores to base-2 exponents. `__fmul_rn` is never fused with an addition: the
+// compiler would fuse only in some registers, so a row's bits would depend on its place in a warp.
 __device__ inline void online_softmax(float (&scores)[CHUNK / 8][4], float (&sums)[HEAD / 8][4],
                                       float (&top)[2], float (&shift)[2], float (&total)[2],
                                       float factor) {
@@ -16,13 +17,15 @@ __device__ inline void online_softmax(float (&scores)[CHUNK / 8][4], float (&sum
             highest = fmaxf(highest, fmaxf(scores[i][r * 2], scores[i][r * 2 + 1]));
         highest = fmaxf(highest, __shfl_xor_sync(FULL, highest, 1));
         highest = fmaxf(highest, __shfl_xor_sync(FULL, highest, 2));
-        const float newer = highest == MASKED_SCORE ? 0.0f : highest * factor,
+        const float newer = highest == MASKED_SCORE ? 0.0f : __fmul_rn(highest, factor),
                     shrink = top[r] == MASKED_SCORE ? 0.0f : exp2f(shift[r] - newer);
         top[r] = highest;
         shift[r] = newer;
 #pragma unroll
-        for (int i = 0; i < HEAD / 8; i++) sums[i][r * 2] *= shrink, sums[i][r * 2 + 1] *= shrink;
-        total[r] *= shrink;
+        for (int i = 0; i < HEAD / 8; i++)
+#pragma unroll
+            for (int c = r * 2; c < r * 2 + 2; c++) sums[i][c] = __fmul_rn(sums[i][c], shrink);
+        total[r] = __fmul_rn(total[r], shrink);
 #pragma unroll
         for (int i = 0; i < CHUNK / 8; i++)
 #pragma unroll
