@@ -135,6 +135,30 @@ def test_rows_of_odd_length_do_not_lose_the_tensor_cores(
     np.testing.assert_allclose(exact(gpu_ops, dtable), logits.T @ x, rtol=1e-3, atol=1e-3)
 
 
+@given(
+    sizes=st.tuples(*[st.integers(1, 40)] * 3),
+    result=st.sampled_from([HALF, np.dtype(np.float32)]),
+    layouts=st.tuples(*[st.sampled_from(["plain", "transposed"])] * 3),
+    addition=st.sampled_from(["nothing", "bias", "result"]),
+)
+@FEW
+def test_large_products_of_any_sizes(gpu_ops, monkeypatch, sizes, result, layouts, addition):
+    """Their operands are copied to aligned rows, unless they have a single row."""
+    from mpidl.backend.cuda.matmul import gemm
+
+    monkeypatch.setattr(gemm, "WORTH_COPYING", 0)
+    monkeypatch.setattr(gemm, "WORTH_A_COPY", 0)
+    m, k, n = sizes
+    a, b = matrix(gpu_ops, m, k, HALF, layouts[0]), matrix(gpu_ops, k, n, HALF, layouts[1])
+    out = matrix(gpu_ops, m, n, result, "plain" if addition == "bias" else layouts[2])
+    bias = matrix(gpu_ops, 1, n, result, "plain")[0]
+    added = {"nothing": 0, "bias": exact(gpu_ops, bias), "result": exact(gpu_ops, out)}[addition]
+    wanted = exact(gpu_ops, a) @ exact(gpu_ops, b) + added
+    gpu_ops.matmul(a, b, out, bias if addition == "bias" else None, accumulate=addition == "result")
+    tolerance = 5e-2 if result == HALF else 1e-4
+    np.testing.assert_allclose(exact(gpu_ops, out), wanted, rtol=tolerance / 5, atol=tolerance)
+
+
 @pytest.mark.parametrize("epilogues", [True, False])
 @pytest.mark.parametrize("is_tied", [True, False])
 def test_layers_with_an_odd_number_of_outputs(

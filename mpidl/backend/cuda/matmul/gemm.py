@@ -235,7 +235,9 @@ class Products:
             x.itemsize == 4 and self._single != Compute.COMPUTE_32F
         )
         side = side_of(x)
-        is_odd = side is not None and side.distance * x.itemsize % FAST_ALIGNMENT > 0
+        if side is None or side.cols == 1:  # padding does not change a single row
+            return False
+        is_odd = side.distance * x.itemsize % FAST_ALIGNMENT > 0
         return has_tensor_cores and is_odd and count >= max(WORTH_COPYING, WORTH_A_COPY * x.size)
 
     def _by_copies(self, copied: list[bool], epilogue: Epilogue, accumulate: bool) -> Start:
