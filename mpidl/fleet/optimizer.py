@@ -281,8 +281,9 @@ class DistributedOptimizer:
             seed: The seed of the sample order.
             ignore: State that a restart may reset: keys of `epoch.values`, attributes of custom
                 layers as "LAYER.ATTRIBUTE", and the class names of other optimizers.
-            accept_changes: Resume although the layers, the normalization, the names in `others` or
-                the statistics of the data differ from those of the folder's checkpoint.
+            accept_changes: Resume although the layers, the normalization, the names in `others`,
+                the statistics of the data or the script's arguments differ from those of the
+                folder's checkpoint.
 
         Raises:
             CheckpointError: On all ranks, if the folder has a loop with another model, optimizer,
@@ -374,9 +375,9 @@ class DistributedOptimizer:
 
         Args:
             path: The path given to `save`. From a directory, the newest intact file is loaded.
-            accept_changes: Resume from a directory although the layers, the normalization or the
-                names in `others` differ. A single file is always loaded, but `save` then replaces
-                it only with this argument.
+            accept_changes: Resume from a directory although the layers, the normalization, the
+                names in `others` or the script's arguments differ. A single file is always loaded,
+                but `save` then replaces it only with this argument.
 
         Returns:
             The saved step and values, or None if there is no checkpoint yet.

@@ -152,12 +152,12 @@ class LoopCheckpoints:
         for name, part in self.stateful.items():
             part.load_state(state.take_section(name))
 
-    def prepare(self, target: Path, step: int) -> Path:
+    def prepare(self, target: Path, step: int, *, accepts: bool) -> Path:
         """Return the file for a save to a directory, which is locked, or to a file "NAME.h5"."""
         if target.suffix == SUFFIX:
             return target
         path = ckpt.checkpoint_path(_checkpoint_folder(target), step)
-        self.lock.before_save(path.parent, step, self.context)
+        self.lock.before_save(path.parent, step, self.context, accepts)
         return path
 
     def write(

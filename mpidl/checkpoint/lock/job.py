@@ -123,8 +123,11 @@ class LoopLock:
             with suppress(RunLockError, OSError):
                 lock.acquire_locally()
 
-    def before_save(self, folder: Path, step: int, context: Context) -> None:
+    def before_save(self, folder: Path, step: int, context: Context, accepts: bool = False) -> None:
         """Take or verify the lock of a folder, and prepare it for saving `step`. Collective.
+
+        Args:
+            accepts: Whether a program with other arguments may have written to the folder.
 
         Raises:
             RunLockError: Another job holds the lock, or held it when this job restored its state
@@ -135,7 +138,7 @@ class LoopLock:
             raise self._conflict[1].replace()
         self._lock_of(directory).acquire(context)
         if folder not in self._checked:
-            check_folder_identity(folder, context, will_train=True)
+            check_folder_identity(folder, context, will_train=True, accepts=accepts)
             if not self._has_restored:
                 context.on_root(partial(keep_unrestored, folder, step), f"looking into {folder}")
             self._checked.add(folder)

@@ -63,6 +63,30 @@ def test_another_model_stops_unless_the_same_job_restarts(monkeypatch):
     run_program((0,), run)
 
 
+@pytest.mark.parametrize("is_hand_written", [False, True])
+def test_accepted_changes_include_other_arguments(is_hand_written, monkeypatch):
+    def train(epochs, accepts):
+        identity.identify_process(("train.py", f"--epochs={epochs}"), {})
+        identity._recorded.clear()
+        with build() as optimizer:
+            if is_hand_written:
+                optimizer.resume("run", accept_changes=accepts)
+                optimizer.save("run", epochs)
+            else:
+                run_loop(optimizer, epochs, accept_changes=accepts)
+        return sorted(Path("run").glob("*.h5"))
+
+    def run(context):
+        files = train(2, False)
+        with raises(ConfigError, match="another experiment"):
+            train(4, False)
+        assert sorted(Path("run").glob("*.h5")) == files
+        assert train(4, True)[-1] > files[-1]
+
+    monkeypatch.setattr(identity, "_command", None)
+    run_program((0,), run)
+
+
 @pytest.mark.parametrize("answer", ["argument", "restart"])
 def test_a_hand_written_loop_resumes_only_its_own_model(answer, monkeypatch):
     def run(context):
