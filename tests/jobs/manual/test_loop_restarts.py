@@ -43,8 +43,8 @@ def write_waves(folder):
 def test_a_killed_loop_keeps_its_bits(seed, tmp_path):
     def run(folder, event):
         program = "python", "-m", "tests.support.strategies.fine_tuning"
-        command = "env", "-C", str(tmp_path), f"PYTHONPATH={ROOT}", *program
-        return finish(start(3, *command, str(seed), folder, str(event)))
+        command = "env", "-C", str(tmp_path), f"PYTHONPATH={ROOT}", f"KILL_AT={event}", *program
+        return finish(start(3, *command, str(seed), folder))
 
     killed = run("run", np.random.default_rng(seed).integers(8, 16))
     assert killed.status == 128 + 9, killed.err

@@ -27,7 +27,7 @@ def test_a_simulation_trains_in_place_and_goes_on_in_the_next_job(tmp_path: Path
     ended = finish(process)
     assert ended.status == STOPPED, ended.err
     reached = ckpt.step_in_name(ckpt.list_checkpoints(out)[0])
-    ended = finish(start(2, *command, "--cycles", str(reached + 20)))
+    ended = finish(start(2, "env", "MPIDL_RESUME=1", *command, "--cycles", str(reached + 20)))
     assert ended.status == 0, ended.err
     assert "cycle 10:" not in ended.out
     assert float(ended.out.rpartition(":")[2]) < 0.2

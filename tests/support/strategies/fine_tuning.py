@@ -1,8 +1,9 @@
 """A loop over `iterate_epochs` with the drawn additions of real programs.
 
-As a program, it takes a seed, a folder, and the event at which rank 0 is killed.
+As a program, it takes a seed and a folder. KILL_AT is the event at which rank 0 is killed.
 """
 
+import os
 import signal
 import sys
 from contextlib import ExitStack
@@ -184,7 +185,7 @@ def at_event(number, action):
 
 
 if __name__ == "__main__":
-    seed, folder, kill_at = sys.argv[1:]
+    seed, folder = sys.argv[1:]
     write_samples()
-    kill = at_event(int(kill_at), lambda: signal.raise_signal(signal.SIGKILL))
+    kill = at_event(int(os.environ["KILL_AT"]), lambda: signal.raise_signal(signal.SIGKILL))
     FineTuning(int(seed)).run(folder, kill)
