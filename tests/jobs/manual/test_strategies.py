@@ -24,11 +24,11 @@ PAGE = "docs/guide/strategies.md"
 ASYNCHRONOUS = r": accuracy \S+", r"(hogwild|async_gossip): validation accuracy \S+"
 LOOP = "optimizer.iterate_epochs("
 IN_STEP = "        outputs, backward ="
-# The first worker that reaches a step gets a signal: train.py STRATEGY [SIGNAL STEP]
+# The first worker that reaches a step gets a signal. Arguments would make this another experiment.
 FAULT = """\
-        if sys.argv[2:] and step >= int(sys.argv[3]):
-            import signal
-            signal.raise_signal(getattr(signal, sys.argv[2]))
+        import os, signal
+        if "FAULT" in os.environ and step >= int(os.environ["FAULT_STEP"]):
+            signal.raise_signal(getattr(signal, os.environ["FAULT"]))
 """
 PAUSE = """\
         import os, pathlib, time
@@ -85,11 +85,11 @@ def uninterrupted(tmp_path_factory):
 def train_with_faults(run, strategy, ranks):
     """Stop the loop, kill it, and return the accuracy with which it ends on `ranks` ranks."""
     command = "python", "train.py", strategy
-    stopped = run(3, *command, "SIGUSR1", "70")
+    stopped = run(3, "env", "FAULT=SIGUSR1", "FAULT_STEP=70", *command)
     assert stopped.status == STOPPED, stopped.err
     saved = int(re.search(r"saved step (\d+)", stopped.err)[1])
     assert 60 < saved <= 80
-    killed = run(3, *command, "SIGKILL", "200")
+    killed = run(3, "env", "FAULT=SIGKILL", "FAULT_STEP=200", *command)
     assert killed.status not in (0, STOPPED) and f"at step {saved} of" in killed.err, killed.err
     ended = run(ranks, *command)
     assert ended.status == 0 and "at step 180 of" in ended.err, ended.err
